@@ -34,8 +34,8 @@ CALL_BYTES_MAX: Final = CONTROL_FRAME_BYTES_MAX - 4 * 1024
 the other fields of the message."""
 
 LARGE_CALL_BYTES_MAX: Final = 64 * 1024 * 1024 + 4 * 1024
-"""The same in chunks: an array of 64 MiB, with its name and shape. Both ends hold a few copies in
-memory, and the agent's process does nothing else while it decodes one."""
+"""A call or reply in chunks: an array of 64 MiB, with its name and shape. Both ends hold a few
+copies in memory, and the agent's process does nothing else while it decodes one."""
 
 CHUNK_BYTES: Final = CALL_BYTES_MAX - 1024
 """One of these chunks. The rest of its call is for its id and offset."""

@@ -51,7 +51,7 @@ def decode_text(data: bytes, *, errors: str = "strict") -> str:
 
 
 def is_printable(text: str) -> bool:
-    """As `str.isprintable`, but joiners count too: Persian words and many emoji have them."""
+    """Whether all is printable or a joiner: Persian words and many emoji have them."""
     return text.isprintable() or re.sub("[\u200c\u200d]", "", text).isprintable()
 
 

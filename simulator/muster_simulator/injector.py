@@ -341,7 +341,6 @@ class Injector:
         return self._in_force("all links", link, put)
 
     def _in_force(self, what: Hashable, value: Any, put: Callable[[Any | None], None]) -> Undo:
-        """See `Overlapping.begin`."""
         end = self._overlapping.begin(what, value, put)
 
         async def undo() -> None:

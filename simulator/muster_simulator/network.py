@@ -114,7 +114,7 @@ class SimPackets:
         return True
 
     def send_whole_nowait(self, data: bytes, to: Address) -> bool:
-        """As `send_nowait`, because simulated paths never make fragments: see `Link.mtu_bytes`."""
+        """Simulated paths never make fragments: see `Link.mtu_bytes`."""
         return self.send_nowait(data, to)
 
     async def receive(self) -> tuple[bytes, Address]:

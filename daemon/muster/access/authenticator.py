@@ -65,7 +65,6 @@ class AuthenticatorContext(StoreAccess, Protocol):
 
     expiring_tokens: Sequence[Entry]
     process_tokens: dict[str, Callable[[], ProcessRights]]
-    """As in `agents.ports`."""
 
 
 class Authenticator:
@@ -98,14 +97,12 @@ class Authenticator:
                 self._report_expiring()
 
     def is_admin(self, credentials: Credentials) -> bool:
-        """See `Logins`."""
         if credentials.door != "control" or credentials.token:
             return False
         is_owner = credentials.caller.uid in (0, os.geteuid())
         return is_owner or self._node.config.control.role == "admin"
 
     async def login(self, credentials: Credentials) -> Login:
-        """See `Logins`."""
         caller = replace(credentials.caller, rights=NO_RIGHTS, peer=credentials.peer)
         if not credentials.token:
             if credentials.door == "tokens":

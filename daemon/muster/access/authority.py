@@ -43,7 +43,7 @@ class Authority:
 
     @property
     def fingerprint(self) -> str:
-        """As a token has it."""
+        """The fingerprint by which a token names this authority."""
         return fingerprint_of(self._certificate.public_bytes(serialization.Encoding.DER))
 
     def issue(self, names: Sequence[str], *, wall: float) -> CertificateResult:

@@ -120,7 +120,7 @@ class AgentCaller(Agent):
     def begin(
         self, call: link.AgentCall, reply: Callable[[OutcomeOrRetry], object], *, deadline: float
     ) -> Callable[[], None] | None:
-        """Like `call`, but without a task for the first attempt. `reply` is called once, with the
+        """Begin a call without a task for the first attempt. `reply` is called once, with the
         outcome, or with a function that retries the call. Returns a function for a caller who
         cancels during the first attempt."""
         try:
@@ -150,11 +150,9 @@ class AgentCaller(Agent):
         return functools.partial(line.leave, number)
 
     def has_version(self, version: int) -> bool:
-        """See `StoreClient.has_version`."""
         return self._store.has_version(version)
 
     async def instances(self, agent: str, *, deadline: float) -> dict[str, str]:
-        """See `AgentFinder.instances`."""
         return await self.finder.instances(agent, deadline=deadline)
 
     def busy(self) -> tuple[str, float]:

@@ -113,9 +113,9 @@ class AgentFinder:
         return self._target(call, *placement) if placement is not None else None
 
     async def find(self, call: CallAttempts, *, deadline: float) -> Target | None:
-        """As `find_here`, but if this node does not know the agent, ask the leader. Errors: also
-        Refused("not-loaded") if no host can load the agent; OutcomeUnknown if the instance that may
-        have done the call is dead, and starts nowhere."""
+        """Find the agent for the next attempt. If this node does not know it, ask the leader.
+        Errors: also Refused("not-loaded") if no host can load the agent; OutcomeUnknown if the
+        instance that may have done the call is dead, and starts nowhere."""
         name = call.agent.partition("/")[0]
         program, node_of = await self._placement(name, deadline)
         target = self._target(call, program, node_of)
@@ -223,7 +223,6 @@ class AgentFinder:
         return self._program(entry.value), functools.partial(self._node_of, replica, name)
 
     def _node_of(self, replica: Registry, name: str, slot: str) -> NodeId | None:
-        """As `NodeOf`."""
         entry = replica.entry(allocation_key(name, slot))
         allocation = self._allocation(entry.value) if entry is not None else None
         return NodeId(allocation.node) if allocation is not None and allocation.session else None

@@ -92,9 +92,8 @@ class ProcessServices(NamedTuple):
     writer: StateWriter
     call: CallAgent
     here: dict[str, Line]
-    """See `AgentCaller.here`. Each process adds its agents and shards."""
+    """Each process adds its agents and shards here."""
     recent: dict[str, RecentCalls]
-    """See `AgentCaller.recent`."""
 
 
 class _MeasuredLine(Line):

@@ -39,7 +39,7 @@ RELAY_PROTOCOL: Final = "muster/1"
 """The ALPN name of the control protocol."""
 
 NAMES_MAX: Final = 64
-"""As many as `access.certificate` takes."""
+"""The number of names that `access.certificate` takes."""
 
 RENEW_TIMEOUT_S: Final = 3.0
 """How long to wait for a new certificate if the last one can serve."""

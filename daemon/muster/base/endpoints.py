@@ -26,9 +26,9 @@ class PacketEndpoint(Protocol):
         """Pass one packet to the network. False if the network did not take it."""
 
     def send_whole_nowait(self, data: bytes, to: Address) -> bool:
-        """As `send_nowait`, but forbid fragments here and on the way. Also False if the host knows
-        that the packet is too large for that. This is for measurements: a node's own packets may be
-        fragmented, which is slow but works."""
+        """Send one packet that must not be fragmented. False if the network did not take it, or if
+        the host knows that the packet is too large for that. This is for measurements: a node's own
+        packets may be fragmented, which is slow but works."""
 
     async def receive(self) -> tuple[bytes, Address]:
         """The next packet and its source. trio.ClosedResourceError after `close`."""

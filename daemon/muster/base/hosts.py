@@ -66,7 +66,6 @@ def reached_at(
 
 
 def own_hosts(family: str) -> tuple[OwnHost, ...]:
-    """See `endpoints.Network.own_hosts`."""
     return tuple(
         OwnHost(str(address.interface.ip), _is_stable(address.flags, family))
         for address in addresses(_FAMILIES[family])
@@ -76,13 +75,11 @@ def own_hosts(family: str) -> tuple[OwnHost, ...]:
 
 
 def is_own_host(host: str) -> bool:
-    """See `endpoints.Network.has_host`."""
     ip = ip_address(host)
     return ip.is_loopback or any(own.host == host for own in own_hosts(f"IPv{ip.version}"))
 
 
 def source_towards(host: str) -> str | None:
-    """See `endpoints.Network.source_towards`."""
     with socket.socket(_FAMILIES["IPv6" if ":" in host else "IPv4"], socket.SOCK_DGRAM) as probe:
         prefer_stable_address(probe)
         try:

@@ -52,7 +52,7 @@ def remove(path: Path) -> None:
 
 
 def remove_tree(top: Path) -> None:
-    """As `shutil.rmtree`, which also follows no link that appears meanwhile. Errors: OSError."""
+    """Delete a tree, and follow no link that appears meanwhile. Errors: OSError."""
     for _, _, names, directory in os.fwalk(top):
         for name in names:
             remove(Path(f"/proc/self/fd/{directory}", name))

@@ -10,8 +10,8 @@ import trio
 
 
 async def take(lock: trio.Lock) -> None:
-    """As `lock.acquire()`, with the same behaviour on cancellation, but immediate if the lock is
-    free. The following operation must be a checkpoint itself."""
+    """Acquire the lock, without a checkpoint if it is free. A cancellation is still raised. The
+    following operation must be a checkpoint itself."""
     await trio.lowlevel.checkpoint_if_cancelled()
     try:
         lock.acquire_nowait()

@@ -15,7 +15,7 @@ directory, which is deleted with all its contents."""
 
 
 class Mount(msgspec.Struct, frozen=True):
-    """See proc_pid_mountinfo(5)."""
+    """One line of proc_pid_mountinfo(5)."""
 
     device: str
     path: str

@@ -47,12 +47,12 @@ class Syncer(Protocol):
         If it is cancelled, the work goes on: call `finish`."""
 
     async def finish(self) -> Any:
-        """As `wait`, but it cannot be cancelled, and returns at once if no work has begun. After
-        it, no thread touches the files of the work."""
+        """Wait for the work. This cannot be cancelled, and returns at once if no work has begun.
+        After it, no thread touches the files of the work."""
 
 
 class _Job(ctypes.Structure):
-    """As `struct job` in syncing.c. It keeps the bytes alive to which it points."""
+    """Mirrors `struct job` in syncing.c. It keeps the bytes alive to which it points."""
 
     _fields_ = (
         ("fd", ctypes.c_int),

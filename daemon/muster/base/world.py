@@ -88,7 +88,7 @@ class TrioClock:
 
 
 class RunClock(TrioClock):
-    """The same for the present trio run alone. Its `now` is one call instead of four, and a write
+    """The clock of the present trio run alone. Its `now` is one call instead of four, and a write
     calls it some twenty times."""
 
     def __init__(self) -> None:
@@ -214,7 +214,7 @@ class ThreadOffload:
         self._lock = trio.Lock()
 
     async def run(self, work: Callable[[], T], *, kind: str) -> T:
-        """See `Offload.run`. Errors: LocalError if not even the first thread can be started."""
+        """Errors: LocalError if not even the first thread can be started."""
         if self._syncs is None:
             self._syncs = SyncThread("muster-sync")
         syncs = self._syncs

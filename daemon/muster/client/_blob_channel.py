@@ -145,7 +145,7 @@ class Channel:
         self.read_into(content)
 
     def send_file(self, descriptor: int, size: int) -> None:
-        """As `send_bytes`, from the beginning of a file. Threads may share the descriptor."""
+        """Send a file from its beginning. Threads may share the descriptor."""
         buffer = memoryview(bytearray(PIECE_BYTES))
         offset = 0
         while offset < size:

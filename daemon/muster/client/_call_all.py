@@ -59,7 +59,6 @@ class CallAll:
     async def finish_async(
         self, result: CallResult, send: Callable[[Step], Awaitable[Outcome]]
     ) -> dict[str, Any]:
-        """As `finish`."""
         import anyio  # the blocking client does without it
 
         async def run(instance: str, call: ChunkedCall) -> None:

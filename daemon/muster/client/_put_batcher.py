@@ -87,7 +87,7 @@ class _Batcher:
         """The number of waiting puts for which the sender lingers."""
         self._all_back = threading.Event()
         self._progress_at = -math.inf
-        """As for any queued call, the timeout restarts whenever the queue makes progress."""
+        """The timeout restarts whenever the queue makes progress."""
         self._unsupported_until = -math.inf
 
     def put(self, job: dict[str, Any]) -> str:

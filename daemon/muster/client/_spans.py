@@ -32,7 +32,6 @@ CONTEXT: Final[contextvars.ContextVar[str]] = contextvars.ContextVar("CONTEXT", 
 _CARRIED: Final[contextvars.ContextVar[str | None]] = contextvars.ContextVar(
     "_CARRIED", default=None
 )
-"""As `calls_without_spans` sets it."""
 
 _API: Final = "opentelemetry.trace"
 

@@ -90,7 +90,6 @@ def run_steps(steps: Steps[Outcome], send: Callable[[Step], Outcome]) -> Outcome
 async def run_steps_async(
     steps: Steps[Outcome], send: Callable[[Step], Awaitable[Outcome]]
 ) -> Outcome:
-    """As `run_steps`."""
     try:
         step = next(steps)
         while True:

@@ -207,7 +207,7 @@ def call_blocking(
 def stream_blocking(
     client: Any, name: str, called: Called, timeout_s: float, **options: bool
 ) -> Generator[Any]:
-    """As `call_blocking`, for an action that yields. Errors: those of `AgentOf.stream`."""
+    """Call an action that yields, with a `Client`. Errors: those of `AgentOf.stream`."""
     send = _blocking_sender(client, timeout_s, options)
     leave = _blocking_sender(client, LEAVE_TIMEOUT_S, options)
     call = StreamedCall(name, called, answer=answer, now=time.monotonic, blobs=client._blobs)
@@ -264,7 +264,7 @@ def answers(result: CallResult) -> dict[str, Any]:
 
 
 def _encoded_answer(result: Outcome) -> Any:
-    """As `answer`, but a large value stays a `Payload`, which `Called.typed` need not copy."""
+    """The value of a result. A large one stays a `Payload`, which `Called.typed` need not copy."""
     if (error := _error(result)) is not None:
         raise error
     return result.value

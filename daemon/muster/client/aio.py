@@ -251,8 +251,8 @@ class AsyncClient(AsyncCluster):
     async def _change(
         self, method: str, /, *, timeout_s: float | None = None, **fields: Any
     ) -> Any:
-        """As `call`, for a change that need not wait for the changes of other tasks. Each change
-        in flight has a session of its own."""
+        """Send a change that need not wait for the changes of other tasks. Each change in flight
+        has a session of its own."""
         if method == "programs.call":
             return await self._call_agent(fields)
         state = self._loop_state()
@@ -332,9 +332,9 @@ class AsyncClient(AsyncCluster):
     def _items(
         self, method: str, params: Params | None = None, /, **fields: Any
     ) -> AsyncIterator[Any]:
-        """As `stream`, but without a `with` block: the client connects when the program asks for
-        the first item, and closes the connection when the program drops the iterator. If the items
-        of a method never end, the end of the daemon raises Unreachable."""
+        """Stream without a `with` block: the client connects when the program asks for the first
+        item, and closes the connection when the program drops the iterator. If the items of a
+        method never end, the end of the daemon raises Unreachable."""
         params = calls.parameters(method, params, fields)
         request = to_bytes(calls.build_request(method, params))
         is_endless = calls.is_endless(method, params)

@@ -261,13 +261,13 @@ class BaseClient:
                 connection.close()
 
     def _change(self, method: str, /, **fields: Any) -> Any:
-        """As `call`. The typed methods use it for writes, which `aio` treats differently."""
+        """Send a write of a typed method, which `aio` treats differently."""
         return self.call(method, **fields)
 
     def _items(
         self, method: str, params: Params | None = None, /, **fields: Any
     ) -> Generator[Any, None, None]:
-        """As `stream`, but the end of an endless stream raises Unreachable."""
+        """Yield a stream's items. The end of an endless stream raises Unreachable."""
         params = calls.parameters(method, params, fields)
         yield from self.stream(method, params)
         if calls.is_endless(method, params):

@@ -44,11 +44,11 @@ their retries after a failover find theirs, unless it has other callers, too."""
 
 WAITS: Final = frozenset({"take", "result"})
 WAITS_MAX: Final = 1_000
-"""The same for a widened window, and for the actions of a job queue that wait by design. It leaves
-some of the agent's capacity to other actions."""
+"""The calls in flight for a widened window, and for the actions of a job queue that wait by design.
+It leaves some of the agent's capacity to other actions."""
 
 CHUNKS_MAX: Final = 4
-"""The same for the chunks of large calls. More would fill the connections that all calls share."""
+"""The chunks of large calls in flight. More would fill the connections that all calls share."""
 
 _WINDOWS: Final = {
     **dict.fromkeys(WAITS, WAITS_MAX),
@@ -160,7 +160,7 @@ class Bursts:
     async def request(
         self, method: str, timeout_s: float, send: Callable[[float], Awaitable[Any]]
     ) -> Any:
-        """As `call`, for a request that the daemon answers itself."""
+        """Send a request that the daemon answers itself, when it is its turn."""
         window = self._window(("", method), REQUESTS_MAX)
         ticket = _Ticket(next(self._numbers), "", self._backend.now(), timeout_s)
         try:

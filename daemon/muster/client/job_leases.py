@@ -47,7 +47,7 @@ class Attempt:
         self.queue = queue
         self.job = job
         self.batch = 0
-        """The same for the jobs that were taken together."""
+        """Jobs that were taken together have the same number."""
         self.is_alone = True
         """No other job was taken together with this one."""
         self.reporting_s = 0.0
@@ -285,12 +285,11 @@ class LeaseRenewer:
         return leases
 
     def finish(self, kept: Attempt) -> None:
-        """As `Leases.finish`."""
         if (leases := self._by_pid.get(os.getpid())) is not None:
             leases.finish(kept)
 
     def begin(self, kept: Attempt) -> bool:
-        """As `Leases.begin`. A forked child begins no job of its parent."""
+        """A forked child begins no job of its parent."""
         leases = self._by_pid.get(os.getpid())
         return leases is not None and leases.begin(kept)
 

@@ -109,7 +109,6 @@ class ChunkedCall:
         return run_steps(self._steps(), send)
 
     async def run_async(self, send: Callable[[Step], Awaitable[Outcome]]) -> Outcome:
-        """As `run`."""
         return await run_steps_async(self._steps(), send)
 
     def _steps(self) -> Steps[Outcome]:

@@ -83,7 +83,7 @@ class StreamedCall:
     async def async_items(
         self, send: Callable[[Step], Awaitable[Outcome]], leave: Callable[[Step], Awaitable[object]]
     ) -> AsyncGenerator[Any]:
-        """As `items`. `leave` must work in a cancelled task."""
+        """`leave` must work in a cancelled task."""
         try:
             while not self._reader.is_saved:
                 step = self._pull()

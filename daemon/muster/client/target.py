@@ -43,8 +43,7 @@ class Target:
         return calls.hello(name, token=self.token, peer=self._peer)
 
     def dial(self, name: str = "") -> socket.socket | None:  # noqa: ARG002 (`Remote` needs it)
-        """As `calls.dial`. A user who may not open the control socket gets the one for all
-        users."""
+        """Connect. A user who may not open the control socket gets the one for all users."""
         try:
             return calls.dial(self.path)
         except SocketForbidden:
@@ -53,7 +52,7 @@ class Target:
             raise
 
     def greeted(self, message: FromServer) -> ServerHello:
-        """As `calls.greeted`. A user without any grant gets SocketForbidden. One who has lost the
+        """Check the greeting. A user without any grant gets SocketForbidden. One who has lost the
         grants gets Forbidden, which no watch retries."""
         try:
             server = calls.greeted(message)

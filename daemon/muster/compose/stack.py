@@ -34,7 +34,7 @@ MEMBER_COST: Final = 256
 """A stored member has at most so many bytes more than its table as JSON."""
 
 MOUNT_COST: Final = 32
-"""The same for a mount and its paths."""
+"""A stored mount has at most so many bytes more than its paths."""
 
 
 class Stack(msgspec.Struct, frozen=True):

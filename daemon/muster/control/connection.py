@@ -427,7 +427,6 @@ class Connection:
         return self._requests.get(ask.id) is ask
 
     def answer(self, ask: requests.PendingRequest, outcome: requests.Outcome) -> None:
-        """See `Ask.answer`."""
         if self._requests.get(ask.id) is not ask:
             return
         if isinstance(outcome, Result):
@@ -490,8 +489,7 @@ class Connection:
             self.close()
 
     def _push(self, request_id: int, item: msgspec.Raw) -> bool:
-        """See `Push`. Nothing else would go with the item, so it does not wait for the end of the
-        turn."""
+        """Nothing else would go with the item, so it does not wait for the end of the turn."""
         shown: object = item
         if self._login is not None:
             kind = METHODS[self._streams_and_waits[request_id].method].result

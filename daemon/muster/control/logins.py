@@ -57,7 +57,6 @@ def unauthenticated(reason: str) -> Refused:
 
 
 def groups_of(sock: socket.socket, caller: Caller) -> tuple[int, ...] | None:
-    """As `Credentials.gids`."""
     try:
         data = sock.getsockopt(socket.SOL_SOCKET, SO_PEERGROUPS, OPTION_BYTES_MAX)
     except OSError:

@@ -223,7 +223,7 @@ class RequestOrigin(Protocol):
         """Whether the client still waits for the reply."""
 
     def answer(self, ask: PendingRequest, outcome: Outcome) -> None:
-        """See `PendingRequest.answer`."""
+        """Send the reply to this request."""
 
 
 Handler = Callable[[Any, Caller], Awaitable[Result]]

@@ -229,7 +229,6 @@ class FailureDetector(Agent):
         return None if member is None else member.address
 
     def find(self, text: str) -> NodeId:
-        """See `membership.member.resolve_member`."""
         return resolve_member(self.swim.members(), text)
 
     def forget(self, node: NodeId) -> None:  # type: ignore[override] # only agents use the inherited one

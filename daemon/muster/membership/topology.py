@@ -53,8 +53,7 @@ class Topology:
         self._last_traffic: tuple[float, Traffic] | None = None
         self._rates: tuple[int, int] | tuple[None, None] = (None, None)
         self.nearness: float | None = None
-        """See `nearness` in `muster_protocol.membership.topology`. Near hosts get programs a little
-        sooner."""
+        """How near this node is to the others. Near hosts get programs a little sooner."""
         analyze = action(name="AnalyzeNetwork", params=Links)(self._analyze)
         measure = action(name="MeasureBandwidth", params=Traffic)(self._measure)
         optimize = action(name="OptimizeNetworkLayout", params=Links)(self._optimize)

@@ -47,7 +47,6 @@ class Components:
     health: HealthMonitor | None = None
 
     def leadership(self) -> Leadership | None:
-        """See `ConsistencyManager.leadership`."""
         return self.consistency.leadership() if self.consistency is not None else None
 
 

@@ -85,8 +85,7 @@ class Node(NodeView):
         log: Callable[[str, Notify], None],
         streams_are_plain: bool = False,
     ) -> None:
-        """See `NodeView`. `streams_are_plain` switches TLS off for the simulator, where it would
-        only cost time."""
+        """`streams_are_plain` switches TLS off for the simulator, where it would only cost time."""
         super().__init__(loaded=loaded, world=world, keyring=keyring, log=log)
         self._machine_id = machine_id
         self._streams_are_plain = streams_are_plain

@@ -54,7 +54,7 @@ class AgentEntries(MutableMapping[str, Any]):
         self.encoded = Entries() if encoded is None else encoded
         self.why_not = why_not
         self.stores_traces = False
-        """As in `AgentOpened`, for jobs and planned actions."""
+        """Whether jobs and planned actions are stored with their trace."""
         self._decoder = msgspec.msgpack.Decoder(kind)
         self.migrate: Callable[[Any], Any] | None = None
         """The agent's `migrate_entry`, if it overrides that."""
@@ -116,7 +116,7 @@ class AgentEntries(MutableMapping[str, Any]):
         return encode(self._decoder.decode(data))
 
     def _unknown_field(self, stored: bytes) -> str:
-        """As `unknown_fields.unknown`. Errors: ValidationError."""
+        """Errors: ValidationError."""
         if (seen := self._reencoded(stored)) == stored:
             return ""
         return unknown_fields.unknown(self.kind, decode(stored), decode(seen))

@@ -32,7 +32,6 @@ class Outlet:
     """The error of the last try, unless that was cancelled."""
 
     async def begin_try(self) -> bool:
-        """As `StreamBuffer.begin_try`."""
         return True
 
     async def put(self, _item: bytes | Payload, /) -> None:

@@ -447,7 +447,7 @@ class AgentHost:
     async def _outcome_for(
         self, request: RequestId, declared: Action, effect: RunAction, cause: Cause | None
     ) -> Outcome:
-        """As `_outcome`, as long as the caller waits."""
+        """Run it for only as long as the caller waits."""
         with trio.CancelScope() as self._ending[request]:
             try:
                 if self.is_awaited(request):

@@ -449,7 +449,7 @@ class Queue(Agent):
     # --- what the actions use ---------------------------------------------------------------------
 
     def _end_attempt(self, attempt: EndedJob) -> str:
-        """As `JobQueue.end`. A failure is logged in the trace of its job."""
+        """A failure is logged in the trace of its job."""
         if not attempt.why:
             return self._jobs.end(attempt, self._now)
         error = attempt.traceback or attempt.why[:TEXT_MAX]

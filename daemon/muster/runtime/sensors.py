@@ -133,7 +133,7 @@ def every(period_s: float, name: str, read: Read) -> SensorMaker:
 
 
 def at_polls(period_s: float, name: str, read: Read) -> SensorMaker:
-    """As `every`, for the sensors of components: they read when the node wakes for its polls anyway
+    """Declare a component's sensor, which reads when the node wakes for its polls anyway
     (`base.polling`). Users may have thousands of agents, which should not read together."""
     return lambda surroundings: PeriodicSensor(name, period_s, read, surroundings, at_looks=True)
 

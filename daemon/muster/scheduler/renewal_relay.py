@@ -145,7 +145,7 @@ class RenewalRelay:
         self._replies.add(encode(message))
 
     def send_ack(self, ack: HeartbeatAck) -> None:
-        """As `send`, but at once if possible. To wake the outbox's task costs more than to send."""
+        """Send at once if possible. To wake the outbox's task costs more than to send."""
         with contextlib.suppress(trio.BrokenResourceError, trio.ClosedResourceError):  # see `run`
             if not self._worker.send_nowait(encode(ack)):
                 self.send(ack)

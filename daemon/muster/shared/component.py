@@ -140,7 +140,7 @@ class SharedData(Agent):
         return self._exchange.handle(event, now=now) if self._exchange is not None else ()
 
     def post(self, event: Any) -> bool:
-        """As each component does, but it takes no events before it has read its replica."""
+        """This component takes no events before it has read its replica."""
         return self._exchange is not None and super().post(event)
 
     def effect_handlers(self) -> Mapping[type[Effect], Callable[[Any], None]]:

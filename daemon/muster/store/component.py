@@ -418,11 +418,9 @@ class ConsistencyManager(Agent):
         return self._requests.write_seconds
 
     async def submit(self, command: Command, *, is_first: bool, deadline: float) -> StoreResult:
-        """See `Requests.submit`."""
         return await self._requests.submit(command, is_first=is_first, deadline=deadline)
 
     def submit_all(self, changes: Sequence[PendingChange]) -> None:
-        """See `Requests.submit_all`."""
         self._requests.submit_all(changes)
 
     def begin_commands(
@@ -440,7 +438,6 @@ class ConsistencyManager(Agent):
         self.submit_all([PendingChange(command, deadline, completed) for command in commands])
 
     def watch(self, watch: WatchKeys) -> AsyncGenerator[Page]:
-        """See `Watching.follow`."""
         return self._watching.follow(watch)
 
     def founding_hint(self) -> tuple[str, str]:

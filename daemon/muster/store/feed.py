@@ -50,7 +50,7 @@ class Feed:
         """Whether somebody has waited for a commit lately. It ends some seconds after the last
         wait, so that a client's next one finds the leader informed."""
         self._was_awaited = False
-        """The same, since `run` last woke."""
+        """Whether somebody has waited for a commit since `run` last woke."""
         self._history = history
         self._clock = clock
         self._announced = history().revision

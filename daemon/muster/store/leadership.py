@@ -48,7 +48,6 @@ class Leadership:
 
     @property
     def is_store_full(self) -> bool:
-        """See `reserve.is_full`."""
         registry = self._voter.replica.registry
         return reserve.is_full(registry.store_bytes, registry.store_bytes_max)
 
@@ -58,11 +57,11 @@ class Leadership:
         return self._voter.replica.read(operation)
 
     def count(self, directory: str) -> int:
-        """As `Registry.count`, of what this node has applied."""
+        """Count the keys that this node has applied."""
         return self._voter.replica.registry.count(directory)
 
     def entries(self, directory: str) -> list[commands.KeyValue]:
-        """As `Registry.entries`, of what this node has applied."""
+        """The entries that this node has applied."""
         return self._voter.replica.registry.entries(directory)
 
     async def confirm(self, *, deadline: float) -> None:

@@ -110,7 +110,7 @@ class Background:
             result.cancel()  # after Ctrl-C
 
     async def run(self, function: Callable[[], Awaitable[T]], *, is_poll: bool = False) -> T:
-        """As `call`, from asyncio. Cancellation: the function is cancelled, too."""
+        """Run a function of trio from asyncio. Cancellation: the function is cancelled, too."""
         import asyncio
 
         # The tasks that are ready now make their requests at the same virtual time.

@@ -89,7 +89,6 @@ class BlockingAgentOf(agents.AgentOf):
     def __init__(
         self, send: Send, settling: Callable[[], Callable[[], None]], *handle: Any
     ) -> None:
-        """As for `AgentOf`."""
         super().__init__(_Client(send, settles=True), *handle)
         self._settling = settling
         self._streams = agents.AgentOf(_Client(send, settles=False), *handle)
@@ -97,7 +96,7 @@ class BlockingAgentOf(agents.AgentOf):
     def stream(
         self, action: Any, /, *args: Any, timeout_s: Any = None, **params: Any
     ) -> Generator[Any]:
-        """As on a real cluster."""
+        """Call an action that yields, and iterate over its items."""
 
         def items() -> Generator[Any]:
             settle = self._settling()

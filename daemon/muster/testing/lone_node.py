@@ -53,7 +53,7 @@ class MemoryStore:
         return self.applied.apply(Command(f"{since:032x}", 1, since, 0.0, change)).revision
 
     async def overview(self, **_: Any) -> Overview:
-        """As `WorkerLink.overview`: it is asked for agents that this store does not know."""
+        """This is asked for agents that this store does not know."""
         return Overview(is_leader=True)
 
     async def submit(self, command: Command, **_: Any) -> StoreResult:

@@ -94,7 +94,7 @@ def _mapped_during_freeze(source: Source, lock: Path) -> set[int]:
 
 
 def convert(former: Engine, make_engine: Callable[[], Engine]) -> Report:
-    """As `Engine.prepare`, for a volume that another engine has."""
+    """Prepare a volume that another engine has."""
     metadata = former.metadata
     report = former.inspect()
     former.check_start(report)

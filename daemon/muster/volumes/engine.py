@@ -31,7 +31,6 @@ class Engine(abc.ABC):
     """
 
     name: ClassVar[str]
-    """As in `Task.data_engine`."""
 
     def __init__(self, metadata: VolumeMetadata, begin: Begin) -> None:
         self.metadata = metadata

@@ -112,11 +112,11 @@ class Volume:
         return self.tops[top] + (b"/" + path if top == TOP else path.removeprefix(top))
 
     def display_path(self, path: bytes) -> str:
-        """The same, for messages."""
+        """The path on this host, for messages."""
         return printable(self.host_path(path))
 
     def walk(self) -> Iterator[tuple[bytes, os.stat_result, bytes]]:
-        """As `walk`, with the first name of each file. Errors: as there."""
+        """Walk the volume, with the first name of each file."""
         for top, directory in self.tops.items():
             first: dict[int, bytes] = {}
             for name, status in walk(directory):

@@ -74,7 +74,6 @@ class Begin(msgspec.Struct, frozen=True, omit_defaults=True):
     rules: DataRules = DataRules()
     """For the size of an image, and the snapshots that it retains."""
     container_mounts: tuple[dict[str, str], ...] = ()
-    """See `rules.paths.container_mounts`."""
 
     @property
     def sent_mark(self) -> VolumeVersion:
@@ -98,7 +97,6 @@ class TakeSnapshot(msgspec.Struct, frozen=True, omit_defaults=True):
     rules: DataRules | None = None
     """These replace `Begin.rules`."""
     precopy: bool = False
-    """As in `DataOrder`."""
 
     @property
     def processes(self) -> Source | None:

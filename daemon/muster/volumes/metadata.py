@@ -85,7 +85,7 @@ class VolumeMetadata:
         self.names = list(map(folder_of, directories))
         """The metadata folders, one beside each directory."""
         self.paths = self.names
-        """The same; while they are `opened`, by their descriptors."""
+        """The metadata folders; while they are `opened`, by their descriptors."""
         self.name = self.names[0]
         further = b"\0".join(map(os.fsencode, directories[1:]))
         self.more = xxhash.xxh3_64_hexdigest(further) if further else ""

@@ -65,7 +65,7 @@ def discard(metadata: VolumeMetadata, on_progress: Callable[[], None] = lambda: 
 
 
 def discard_locked(metadata: VolumeMetadata, on_progress: Callable[[], None]) -> None:
-    """The same, if the caller holds `VolumeMetadata.locked`."""
+    """Delete the `SPARE` folders. The caller holds `VolumeMetadata.locked`."""
 
     def remove() -> None:
         for path in reversed(metadata.paths):  # the worker looks only for the first one

@@ -272,7 +272,7 @@ def _change_name(tops: Mapping[bytes, int], folder: int, name: bytes, record: Re
 
 
 def remove_tree(folder: int, name: bytes) -> None:
-    """As `shutil.rmtree`, which fails at a depth of 1,000. This follows no link."""
+    """Delete a tree without following links. `shutil.rmtree` fails at a depth of 1,000."""
     here = os.dup(folder)
     pending = [[os.fsdecode(name)]]  # the folders left at each depth
     ancestors: list[str] = []

@@ -82,7 +82,7 @@ class Server(msgspec.Struct, eq=False, kw_only=True):
     _renewal: WorkerRenewal | None = None
     """The newest one, until it is sent. It replaces those that were not sent."""
     _heartbeat: Heartbeat | None = None
-    """The same for heartbeats."""
+    """The newest heartbeat, until it is sent."""
     _stream_requests: list[DataStreamWanted | CodeWanted] = []
     _has_outgoing: trio.Event = msgspec.field(default_factory=trio.Event)
     """Set if anything has to be sent."""

@@ -16,7 +16,7 @@ from typing import Final
 from muster_protocol.access.table import AccessTable, Entry
 
 NOTICE_S_MAX: Final = 10 * 86_400.0
-"""The same notice as for a certificate."""
+"""The longest notice before a token expires."""
 
 NOTICE_S_MIN: Final = 60.0
 """A shorter warning might end before all members have it."""

@@ -85,7 +85,6 @@ class ChunkStore:
         self._bytes_max = bytes_max
         self._held: dict[Key, _Held] = {}
         self._progress = 0
-        """As `CallOutcome.progress`."""
         self.size = 0
         """The bytes that are held or reserved. See `_weight`."""
 

@@ -158,8 +158,8 @@ def for_caller(outcome: CallOutcome, call: AgentCall, rights: Rights) -> CallOut
 
 
 def defer_after_s(within_s: float, *, may_defer: bool) -> float:
-    """As in `AgentCall`. Slow actions may hold up the call, its save and its reply, each for so
-    long. The rest of the timeout is for the action."""
+    """Slow actions may hold up the call, its save and its reply, each for so long. The rest of the
+    timeout is for the action."""
     return within_s / 6 if may_defer else 0.0
 
 
@@ -437,7 +437,7 @@ class CallAttempts:
     def __init__(self, call: AgentCall, *, revision: int) -> None:
         """`revision`: one that the store has reached before the first attempt."""
         self.agent = call.agent
-        """As users call it."""
+        """The name by which users call it."""
         self.prefer = call.prefer
         self.instance = ""
         """The full name of the instance that may have done this."""

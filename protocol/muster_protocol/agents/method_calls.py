@@ -58,7 +58,7 @@ class Called:
         return self._converted(reply, "was done, and its answer has")
 
     def typed_item(self, item: Any) -> Any:
-        """As `typed`, for an item of a stream."""
+        """An item of a stream, in the type that the method names. Errors: UsageError."""
         return self._converted(item, "has yielded an item of")
 
     def _converted(self, value: Any, what: str) -> Any:

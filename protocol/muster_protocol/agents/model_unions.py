@@ -34,7 +34,7 @@ def has_unions(model: Any) -> bool:
 
 @functools.cache
 def _compared(cls: Any) -> dict[str, frozenset[type]]:
-    """As `_ambiguous`, also with the fields that lead to such a union in another class."""
+    """The fields that have an ambiguous union, or lead to one in another class."""
     own = _ambiguous(cls)
     return {
         name: own.get(name, frozenset())

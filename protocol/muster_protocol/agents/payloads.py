@@ -74,8 +74,8 @@ class Payload:
 
 
 def encoded(value: Any, name: str, *, around: int = 0, copy: bool = True) -> bytes | Payload:
-    """As `values.encoded` if that fits a frame. Without `copy`, the payload shares the memory of
-    the arrays, which then must not change. Errors: CannotEncode."""
+    """Encode a value, as a payload if it fits no frame. Without `copy`, the payload shares the
+    memory of the arrays, which then must not change. Errors: CannotEncode."""
     detached: list[Any] = []
 
     def detach(part: Any) -> Any:
@@ -100,7 +100,7 @@ def encoded(value: Any, name: str, *, around: int = 0, copy: bool = True) -> byt
 
 
 def decoded(value: Any, kind: Any = Any) -> Any:
-    """As `Payload.decoded`, for a reply that may be a plain value already."""
+    """Decode a reply, which may be a plain value already."""
     return value.decoded(kind) if isinstance(value, Payload) else value
 
 

@@ -85,7 +85,7 @@ WAITING, RUNNING, FAILED, DONE = range(4)
 
 
 class QueuePolicy(msgspec.Struct, frozen=True):
-    """As in `muster.Queue`. `backoff_s`: the backoff after so many failures."""
+    """The options of a `muster.Queue`. `backoff_s`: the backoff after so many failures."""
 
     lease_s: float
     tries: int

@@ -31,7 +31,7 @@ class RecentCalls:
         self.errors = 0
         self._counts: Counts = Counter()
         self._spans: deque[tuple[float, Counts]] = deque()
-        """The same by spans of two minutes, with the number of the span in which they expire."""
+        """The counts by spans of two minutes, with the number of the span in which they expire."""
         self._figures: CallStats | None = None
         """Cached, because each renewal of the worker asks for them."""
         self._figures_key = (0, 0.0)

@@ -23,8 +23,8 @@ from muster_protocol.agents.state import CLOCK_CHANGE_S
 from muster_protocol.effects import Effect
 
 IDLE_TIMEOUT_S: Final = 60.0
-"""As long as a reply is retained for deduplication (`state.REPLY_RETENTION_S`). So the last save
-of an agent can drop all of them."""
+"""A reply is retained this long for deduplication (`state.REPLY_RETENTION_S`). So the last save of
+an agent can drop all of them."""
 
 AWAKE_MAX: Final = 32
 """Awake agents of one shard. A host of a small cluster has some twenty shards of each class, and an

@@ -68,7 +68,7 @@ _encode: Final = msgspec.msgpack.Encoder(enc_hook=pack).encode
 def encoded(
     value: Any, name: str, *, around: int = 0, encoder: Callable[[Any], bytes] = _encode
 ) -> bytes:
-    """As `framing.encoded`, also for arrays and models. Errors: CannotEncode."""
+    """Encode a user's value, also arrays and models. Errors: CannotEncode."""
     try:
         return framing.encoded(value, name, around=around, encoder=encoder)
     except framing.CannotEncode as error:

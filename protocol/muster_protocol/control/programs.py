@@ -146,7 +146,7 @@ class PutParams(Params, frozen=True, kw_only=True):
     keeps_code: bool = False
     """Refuse the program unless the store has the code and the lock that it names by digest."""
     takes_routes: bool = False
-    """As `takes_address`, for the names of its routes."""
+    """It may take the names of its routes from another program."""
     stays_stopped: bool = False
     """Store the program without starting it. This is refused for one that is not stopped."""
 
@@ -362,7 +362,6 @@ class CallResult(Result, frozen=True, kw_only=True):
 
     @property
     def progress(self) -> int | None:
-        """As `CallOutcome.progress`."""
         return None if self.deferred is msgspec.UNSET else self.deferred
 
 

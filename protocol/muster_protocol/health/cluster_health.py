@@ -99,7 +99,7 @@ class ClusterHealth:
     def replace_problems(
         self, others: Sequence[Problem], observed: Sequence[Problem] = ()
     ) -> HealthReport:
-        """As `add_reading`, but the vital signs stay those of the last reading."""
+        """Report other problems, with the vital signs of the last reading."""
         me = self.hosts.setdefault(self._me, MemberHealth(self.evaluator.day))
         me.problems = (*self.evaluator.problems.values(), *others)
         problems = sorted((*observed, *me.problems), key=most_severe_first)[:PROBLEMS_MAX]

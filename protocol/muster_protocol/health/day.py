@@ -116,7 +116,7 @@ class Day:
         return list((fine if since > newest - HOUR_S else coarse).between(since, until))
 
     def last(self, sign: str, span_s: float, *, now: float) -> array[float]:
-        """See `Ring.last`. Empty for an unknown vital sign."""
+        """The newest values. Empty for an unknown vital sign."""
         if sign not in self._signs:
             return array("f")
         fine, coarse = self._signs[sign]

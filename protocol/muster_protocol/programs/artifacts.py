@@ -20,7 +20,7 @@ CODE_BYTES_MAX: Final = 200 * 2**20
 """The files of a program's code, or of its lock. The client packs them in memory."""
 
 STORED_CODE_BYTES_MAX: Final = 20_000_000
-"""The same for a zip file in the store. An agent unpacks that into a directory in memory."""
+"""The files of a zip file in the store. An agent unpacks them into a directory in memory."""
 
 
 def variable_of(name: str) -> str:

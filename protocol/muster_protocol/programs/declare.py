@@ -52,7 +52,7 @@ NICKNAMES: Final = {
     "@yearly": "0 0 1 1 *",
     "@annually": "0 0 1 1 *",
 }
-"""As crontab(5) has them."""
+"""The nicknames of crontab(5)."""
 
 
 def completed(program: Program, *, name: str, files: tuple[str, ...], size: int) -> Program:

@@ -444,7 +444,6 @@ class CheckProgram(msgspec.Struct, frozen=True, array_like=True, tag="check"):
     only_build: bool = False
     """Only fetch its blobs and build its environment. The reply does not say whether it can run."""
     rules: DataRules | None = None
-    """As in `DataOrder`."""
 
     @property
     def needs_token(self) -> bool:
@@ -494,7 +493,6 @@ class RenewalReply(msgspec.Struct, frozen=True, array_like=True, tag=2):
     address: str = ""
     """The worker's own daemon adds the address at which the other hosts reach this one."""
     extension: Extension = Extension()
-    """As in the session's record."""
     tag: bytes = b""
     """A hash of all orders, as the worker has them after this reply (`orders`)."""
     changes: OrderChanges | None = None

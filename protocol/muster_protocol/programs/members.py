@@ -77,7 +77,7 @@ def changed_members(before: Program, after: Program) -> tuple[str, ...] | None:
 
 
 def outdated_members(program: Program, state: InstanceState) -> tuple[str, ...] | None:
-    """The same for an instance, by the report of its worker."""
+    """The members that a running instance has to replace. None if the group restarts."""
     if not 0 < program.in_place_since <= state.version:
         return None
     new = digests_of(program)

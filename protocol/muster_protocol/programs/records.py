@@ -245,10 +245,10 @@ class Container(Record, frozen=True, kw_only=True):
     publish: tuple[str, ...] = ()
     """Ports of the host for those of the container, such as "8080:80" or "127.0.0.1:53:53/udp"."""
     volumes: tuple[str, ...] = ()
-    """As `podman run --volume` takes them. In a group with a volume, a source that is only a name
+    """Values for `podman run --volume`. In a group with a volume, a source that is only a name
     stands for that folder of the volume."""
     network: str = ""
-    """As `podman run --network` takes it. "": Podman's default, or the network of its group."""
+    """The value for `podman run --network`. "": Podman's default, or the network of its group."""
     entrypoint: tuple[str, ...] | None = None
     """An argument list in place of the image's. The image's command is dropped with it."""
     hostname: str = ""
@@ -261,18 +261,18 @@ class Container(Record, frozen=True, kw_only=True):
     shm_bytes: UInt = 0
     """The size of /dev/shm. 0: Podman's default."""
     tmpfs: tuple[str, ...] = ()
-    """As `podman run --tmpfs` takes them."""
+    """Values for `podman run --tmpfs`."""
     read_only: bool = False
     """Its root file system is read-only."""
     cap_add: tuple[str, ...] = ()
     """Capabilities such as "NET_ADMIN". Each host has to allow them."""
     cap_drop: tuple[str, ...] = ()
     security_options: tuple[str, ...] = ()
-    """As `podman run --security-opt` takes them. Each host has to allow those that lift a limit."""
+    """Values for `podman run --security-opt`. Each host has to allow those that lift a limit."""
     pids_max: UInt = 0
     """0: Podman's default."""
     ulimits: tuple[str, ...] = ()
-    """As `podman run --ulimit` takes them, such as "nofile=1024:2048"."""
+    """Values for `podman run --ulimit`, such as "nofile=1024:2048"."""
     digest: str = ""
     """Set by the cluster: the image that all hosts run. "": each runs what it has under `image`."""
     resolve: Literal["", "host", "registry"] = ""
@@ -715,7 +715,7 @@ class Update(Record, frozen=True, kw_only=True):
     epoch: UInt
     version: UInt
     ports: tuple[str, ...] = ()
-    """As in `Allocation`. A new route adds one."""
+    """The host ports that the instance claims. A new route adds one."""
 
     def applied(self, allocation: Allocation, epoch: int) -> Allocation:
         """The allocation as if it had started with this version. Such a start is never gated."""
@@ -750,7 +750,6 @@ class RemovedVolume(Record, frozen=True, kw_only=True):
     nodes: tuple[str, ...]
     tried_on: str = ""
     image_rules: DataRules | None = None
-    """As in `Program`."""
 
 
 class Extension(msgspec.Struct, frozen=True, array_like=True):

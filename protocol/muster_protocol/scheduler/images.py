@@ -24,7 +24,7 @@ OTHERS_TIMEOUT_S: Final = 3.0
 """After the first useful answer, the leader waits so long for the other hosts."""
 
 UNPINNED_TIMEOUT_S: Final = 60.0
-"""The same if that answer has no digest. Another host may still be pulling a newer image."""
+"""The wait if the first answer has no digest. Another host may still be pulling a newer image."""
 
 REQUEST_TIMEOUT_S: Final = 10.0
 """The hosts stop a lookup that a user's request has not repeated for so long."""

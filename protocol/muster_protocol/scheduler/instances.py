@@ -38,7 +38,7 @@ BACKOFF_S_MAX: Final = 60.0
 """The longest backoff after a failure."""
 
 SHARD_BACKOFF_S_MAX: Final = 16.0
-"""The same for a shard of a keyed class. Callers of its other agents wait for 30 s."""
+"""The longest backoff of a shard. Callers of its other agents wait for 30 s."""
 
 FAILBACK_DELAY_S: Final = 600.0
 """A lost host gets its shards back after this time. If it crashes every minute, their callers would

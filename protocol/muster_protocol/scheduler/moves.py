@@ -62,7 +62,6 @@ class MoveTracker:
         self.reasons: dict[InstanceKey, str] = {}
         """Why this leader moves instances without an operator."""
         self.timeouts: Mapping[str, float] = {}
-        """As in `WorkerSessions`."""
         self._wanted: dict[InstanceKey, float] = {}
         """The moves that operators have asked for, and since when they wait for something else than
         their data, an image or an import."""

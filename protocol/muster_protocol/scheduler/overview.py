@@ -146,7 +146,6 @@ class DataView(msgspec.Struct, frozen=True, array_like=True):
     asked: UInt = 0
     why_not: str = ""
     verify: UInt = 0
-    """As in `DataOrder`."""
     failure: str = ""
     """Why the final snapshot of its last run has not arrived on a host."""
     failed_on: tuple[str, ...] = ()

@@ -58,8 +58,8 @@ OVER_LIMIT: Final = "it is too large: remove files, or convert it with --data-en
 """The reason from the start of a program until its sender has listed the files."""
 
 REBOOT_S: Final = 840.0
-"""The same if its hosts were stopped. The alert for a stopped host comes after 15 minutes, and
-includes its programs."""
+"""How long a program whose hosts were stopped raises no alert. The alert for a stopped host comes
+after 15 minutes, and includes its programs."""
 
 
 def problems_of_programs(

@@ -98,7 +98,7 @@ class Trials:
         return self.cluster_version() >= ROLLOUTS_SINCE
 
     def rollouts(self, stored: StoredPrograms) -> dict[str, Rollout]:
-        """As `rollouts_of`, but none before all members know the records."""
+        """The rollouts of these programs; none before all members know the records."""
         return rollouts_of(stored) if self.are_on else {}
 
     def views(self, stored: StoredPrograms) -> dict[str, RolloutView]:

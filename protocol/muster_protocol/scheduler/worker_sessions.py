@@ -51,7 +51,7 @@ class HostFits:
         self.of = {(fit.name, fit.version): fit for fit in fits if not fit.only_build}
         """By name and version."""
         self.builds = {(fit.name, fit.version): fit for fit in fits if fit.only_build}
-        """The same for the replies that are only about an environment."""
+        """The replies that are only about an environment, by name and version."""
         self.runnable = frozenset(
             key for key, fit in self.of.items() if not (fit.why_not or fit.runs_unit)
         )

@@ -67,7 +67,7 @@ class Hashes:
         self.sum = total % _MODULUS
 
     def remove(self, names: Iterable[str]) -> None:
-        """As `renew`, but faster, for items that were all removed."""
+        """Drop the hashes of removed items, which is faster than `renew`."""
         hashes = self._hashes
         self.sum = (self.sum - sum(hashes.pop(name, 0) for name in names)) % _MODULUS
 

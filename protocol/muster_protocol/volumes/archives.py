@@ -60,7 +60,6 @@ class ArchiveWanted(msgspec.Struct, frozen=True, array_like=True, tag="archive")
     task: Task
     at_least: VolumeVersion = NO_MARK
     rules: DataRules | None = None
-    """As in `DataOrder`."""
     snapshot: str = ""
     path: str = ""
     """Both are for a restore, as in `SnapshotRestoreParams`."""

@@ -11,8 +11,6 @@ from muster_protocol.programs.records import Program
 
 
 class Host(Protocol):
-    """As `control.backups.VolumeHostRow`."""
-
     @property
     def node(self) -> str: ...
     @property

@@ -59,7 +59,6 @@ class CheckSchedule:
         return tuple(check.fit for check in self._checks.values() if check.fit is not None)
 
     def sends(self) -> tuple[CheckProgram, ...]:
-        """As in `SendVolumes`."""
         orders = (check.order for check in self._checks.values())
         return tuple(replace(order, asked=0.0) for order in orders if order.send)
 

@@ -112,7 +112,6 @@ class SessionLease:
         return self.short.next_at if is_needed and self.renewed_at is not None else None
 
     def heartbeat(self, now: float) -> Heartbeat:
-        """See `ShortLease.heartbeat`."""
         is_restarting = self.notice.is_restarting or self.extension.is_wanted
         if is_restarting or not self.notice.is_fast:
             return self.short.heartbeat(None, now=now)

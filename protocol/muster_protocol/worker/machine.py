@@ -152,7 +152,7 @@ class WorkerMachine:
         self._is_over = False
         self.lease = SessionLease(self.session, notice, self._may_escape)
         self._reported = FailoverTime()
-        """As in the newest renewal."""
+        """The failover time in the newest renewal."""
         self._revision = 0
         """The store's revision in the newest answer."""
         self._sent: dict[int, float] = {}

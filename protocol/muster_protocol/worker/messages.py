@@ -66,7 +66,6 @@ class StoredCode(msgspec.Struct, frozen=True, array_like=True):
     content: bytes | None = None
     error: str = ""
     owner: str = ""
-    """As in the request."""
 
 
 class LogsWanted(msgspec.Struct, frozen=True, array_like=True):

@@ -36,7 +36,6 @@ class TrackedInstance(msgspec.Struct):
     killed: float | None = None
     """Since when it is certain that none of its processes goes on."""
     was_asked_to_stop: bool = False
-    """As in `InstanceState`."""
     code: int | None = None
     why: Reason = ""
     problem: Reason = ""

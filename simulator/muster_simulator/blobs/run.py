@@ -45,8 +45,6 @@ SHAPES: Final = ((3, 3, False), (3, 3, False), (4, 3, False), (5, 5, False), (3,
 
 
 class BlobsRun:
-    """See the module."""
-
     def __init__(self, seed: int) -> None:
         self._seed = str(seed)
         self._rng = random.Random(f"blobs {seed}")

@@ -157,7 +157,6 @@ class AgentProcess:
         self.run.caller_left(over)
 
     def start_soon(self, function: Callable[..., Coroutine[float, None, None]], *args: Any) -> None:
-        """As that of a nursery."""
         context = contextvars.copy_context()
         self.cluster.in_process(self, 0.0, lambda: self._step(function(*args), context))
 
@@ -174,7 +173,7 @@ class AgentProcess:
             self.cluster.open(self, message)
 
     def number_of(self, caller: Respond) -> int:
-        """As `Ports.number_of`. The numbers count `callers` from 1."""
+        """The numbers count `callers` from 1."""
         self.callers.append(caller)
         return len(self.callers)
 
@@ -298,7 +297,6 @@ class _Single(_Run):
         self._is_late = False
 
     def end_grace(self) -> None:
-        """As `ShardRun.end_grace`."""
         self._is_late = True
 
     def _make_gate(self, saved: SavedState, opened: link.AgentOpened) -> Gate:
@@ -313,7 +311,6 @@ class _Single(_Run):
 
     @property
     def exit_code(self) -> int:
-        """As the worker sees it."""
         return 1 if self._lost else 0
 
     def turn(self) -> float | None:
@@ -340,7 +337,6 @@ class _Shard(ShardRun):
         self._agents = AwakeAgents(awake_max=AWAKE_MAX)
 
     def turn(self) -> float | None:
-        """As `_Single.turn`."""
         self._handle_events()
         if self._is_stopping:
             self._stop_agents()

@@ -85,7 +85,6 @@ class Daemon:
     agents: dict[str, AgentProcess] = field(default_factory=dict)
     """The agents and shards of this host, as far as it knows."""
     newest: dict[int, int] = field(default_factory=dict)
-    """As `AgentProcessLink._save_revisions`."""
     unsent: list[tuple[AgentProcess, link.SaveState]] = field(default_factory=list)
     """The saves that come in the next frame."""
 

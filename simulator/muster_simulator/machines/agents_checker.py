@@ -147,8 +147,6 @@ class Lister(Agent):
 
 
 class KeyedLister(Lister):
-    """The same with a key."""
-
     keyed = True
 
 
@@ -196,7 +194,7 @@ class Ledger:
         self.tries: collections.Counter[str] = collections.Counter()
         """The tries of each step that have begun."""
         self.talks: collections.Counter[str] = collections.Counter()
-        """The same for the turns without `retries`."""
+        """The tries of the turns without `retries`."""
         self.effects: dict[str, None] = {}
         """The items of the steps that may have taken effect."""
         self.ending: set[str] = set()
@@ -210,7 +208,7 @@ class AgentChecker:
         self.items: list[str] = []
         """The list in the newest saved state."""
         self.began = Began(0, 0)
-        """As a call that begins now finds the agent."""
+        """The state in which a call that begins now finds the agent."""
         self.planned: dict[str, None] = {}
         """Items that the agent has promised to add."""
         self.undecided: dict[str, None] = {}

@@ -50,7 +50,7 @@ REPEATED: Final = 0.02
 """The fraction of packets that arrive once more, much later."""
 
 STUCK: Final = 0.3
-"""The same for the renewals of a session that has asked for an extension."""
+"""The fraction of late duplicates among the renewals that ask for an extension."""
 
 
 @dataclass(eq=False)

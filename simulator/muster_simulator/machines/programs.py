@@ -113,7 +113,7 @@ class ProgramCluster(WorkerHosts):
         self.leaders: list[Leader] = []
         self.commits = 0
         self.rebalances = False
-        """As the setting `cluster.auto_rebalance`."""
+        """The setting `cluster.auto_rebalance`."""
         self.clocks_ahead_s = 0.0
         """How far the wall clocks of all leaders are ahead."""
         self.clocks_jump = False

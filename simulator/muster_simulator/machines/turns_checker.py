@@ -86,7 +86,7 @@ class Talker(Lister):
 
     @action(read_only=True)
     async def peek_later(self, item: str) -> int:
-        """The same, after a time in which a turn may end."""
+        """The length of the list, after a time in which a turn may end."""
         await self._pause()
         return self.peek(item)
 
@@ -101,8 +101,6 @@ class Talker(Lister):
 
 
 class KeyedTalker(Talker):
-    """The same with a key."""
-
     keyed = True
 
 

@@ -18,7 +18,7 @@ POLL_INTERVAL_S: Final = 2.0
 """How often an idle host asks the queue which blobs it may delete."""
 
 POLL_INTERVAL_MIN_S: Final = 0.1
-"""The same while new blobs arrive."""
+"""How often a host asks which blobs it may delete, while new ones arrive."""
 
 FETCH_TIMEOUT_S: Final = 30.0
 """How long a host that stops waits for executors: 2 GiB take 20 s on a gigabit network."""
@@ -31,7 +31,6 @@ class HeldBlobs:
         self.blobs = blobs
         self._holds: dict[str, Hold] = {}
         self._jobs: dict[str, tuple[str, bool]] = {}
-        """As in `PoolQueue.unused`."""
         self._has_grown = trio.Event()
 
     async def keep(self, ref: BlobRef, job: str, *, is_input: bool) -> None:

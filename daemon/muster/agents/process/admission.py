@@ -124,5 +124,4 @@ class Admission:
 
 
 def call_id(call: AgentCall) -> str:
-    """As `ActionContext.call_id`."""
     return f"{call.session}-{call.request}"

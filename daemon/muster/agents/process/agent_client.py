@@ -121,7 +121,7 @@ class AgentClient(OtherAgents):
         return self._executor(name)
 
     def begin_again(self) -> None:
-        """As `OtherAgents.begin_again`: the calls of the next try have the same ids."""
+        """Begin another try, whose calls get the same ids."""
         self._call_counts.clear()
 
     async def call(self, name: str, action: str, params: dict[str, Any]) -> Any:
@@ -135,7 +135,7 @@ class AgentClient(OtherAgents):
         params: dict[str, Any],
         timeout_s: float = AGENT_CALL_TIMEOUT_S,
     ) -> Any:
-        """As `call`, but a large reply may be a `Payload`."""
+        """Call an agent. A large reply may be a `Payload`."""
         with _spans.NO_SPAN if name == SHARED else _spans.of_call(name, action) as span:
             return await in_trio(self._call, name, action, params, span.context, timeout_s)
 

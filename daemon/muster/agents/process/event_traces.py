@@ -77,8 +77,8 @@ def run_in_span(
     now: float,
     planned: PlannedAction | None = None,
 ) -> tuple[tuple[Effect, ...], Exception | None]:
-    """As `Transactions.run`, within `run_traced`. If the event runs a plain action, that gets a
-    span. An `async` one gets its span from the agent's host."""
+    """Run an event in its transaction, within `run_traced`. If the event runs a plain action, that
+    gets a span. An `async` one gets its span from the agent's host."""
     is_traced = CONTEXT.get() or _spans.are_recorded()
     if not (is_traced and (action := _plain_action(agent, planned or event))):
         return transactions.run(event, cause, now, planned)

@@ -103,7 +103,7 @@ class LargeValues:
         return CallOutcome(reply, "unknown-outcome", reason)
 
     def item(self, key: Key, action: str, value: Payload) -> CallOutcome:
-        """As `reply`, for an item of a stream. The stream discards it."""
+        """Hold a large item of a stream, until the stream discards it."""
         now = self._clock.now()
         agent, id_ = key
         ticket = self.store.keep(agent, action, id_, value, now=now, as_blob=True)

@@ -136,7 +136,6 @@ class Ports(msgspec.Struct):
     slots: SlotTable = msgspec.field(default_factory=SlotTable)
     inference_slots: InferenceSlots = msgspec.field(default_factory=InferenceSlots)
     saves_in_bulk: bool = False
-    """As in `link.Begin`."""
     simulated_pool: Callable[[str], Any] | None = None
     """In `muster.testing`: returns the executor of a pool."""
 

@@ -129,7 +129,7 @@ class OpenCalls:
         return BLOB_BYTES_MAX if call is None or call.takes_blobs else LARGE_CALL_BYTES_MAX
 
     def takes_blobs(self, request: int) -> bool:
-        """As in `AgentCall`, of an open request."""
+        """Whether the caller of an open request takes its reply as a blob."""
         return self._calls[request].takes_blobs
 
     def above(self, request: int | None) -> tuple[bytes, ...]:

@@ -69,7 +69,7 @@ class Plans:
         self._in_flight = in_flight
         self._wall = wall
         self.ended_in = ""
-        """As in `StartAgent`. The first `resume` consumes it."""
+        """The code in which the last start has ended. The first `resume` consumes it."""
         self._actions = PlannedActions()
         self._loaded: list[SavedTimer] = []
         """Saved actions that wait for `resume`."""

@@ -274,13 +274,11 @@ class RunningAgents:
             run.receive(message)
 
     def _number_of(self, caller: Respond) -> int:
-        """As `Ports.number_of`."""
         if isinstance(caller, _Caller) and caller.connection is self._connection:
             return caller.number
         return 0
 
     def _waited_s(self, caller: Respond) -> float:
-        """As `Ports.waited_s`."""
         return self.ports.clock.now() - caller.received_at if isinstance(caller, _Caller) else 0.0
 
     def _respond(self, caller: _Caller, ending: link.Ending) -> None:

@@ -151,7 +151,6 @@ class ShardRun:
             self._post(functools.partial(self._deliver, key, (call, caller)))
 
     def caller_left(self, cancel: CancelCall) -> bool:
-        """As `AgentRun.caller_left`."""
         run = self._awake.get(key_of(cancel.agent))
         return run is not None and run.caller_left(cancel)
 

@@ -45,7 +45,7 @@ RELOADED_BY_WORKER: Final = (
 once."""
 
 READ_BY_API: Final = tuple(f"api.{name}" for name in ApiSection.__struct_fields__)
-"""The same for `muster-api`."""
+"""Settings that only `muster-api` uses."""
 
 RELOADED_BY_OTHERS: Final = (*RELOADED_BY_WORKER, *READ_BY_API)
 

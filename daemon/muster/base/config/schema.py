@@ -189,7 +189,7 @@ class ApiSection(Section, frozen=True, kw_only=True):
     """Connections with a valid token, and as many without. Each may take one of the daemon's 4,096
     slots, and the rest is for local clients."""
     peer_connections_max: Annotated[int, msgspec.Meta(ge=1, le=3_072)] = 256
-    """The same for one client address."""
+    """The limit on such connections from one client address."""
     requests_per_s_max: Annotated[int, msgspec.Meta(ge=10, le=1_000_000)] = 5_000
     """Requests of all remote clients together; further ones wait. The daemon can do several times
     as many, and so has time left for Raft and for local clients."""

@@ -109,7 +109,7 @@ class PacketChannel(Generic[M]):
     def send_largest(
         self, to: Address, messages: Sequence[Any], receiver: NodeId, *, is_whole: bool
     ) -> bool:
-        """As `send`, but in a packet of `PACKET_BYTES_MAX`, to measure the path. `is_whole`: forbid
+        """Send a packet of `PACKET_BYTES_MAX`, to measure the path. `is_whole`: forbid
         fragments."""
         self._renew_if_exhausted()
         body = encode_largest_datagram(messages, self._cluster())

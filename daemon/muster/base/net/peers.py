@@ -91,7 +91,6 @@ class PeerConnection(msgspec.Struct, eq=False):
 
     @property
     def is_cut(self) -> bool:
-        """See `FrameStream.is_cut`."""
         return self.frames.is_cut
 
     async def send(self, payload: bytes) -> None:

@@ -199,9 +199,9 @@ class TlsStream:
                 raise trio.BrokenResourceError("TLS stream broken") from error
 
     async def receive_some(self, bytes_max: int) -> bytes:
-        """As `ByteStream`. This never sends, so it never waits for a peer that does not read.
-        Otherwise two peers that send to each other could block for ever. The next `send_all`
-        carries TLS's reply to a key update, as RFC 8446 (4.6.3) intends."""
+        """This never sends, so it never waits for a peer that does not read. Otherwise two peers
+        that send to each other could block for ever. The next `send_all` carries TLS's reply to a
+        key update, as RFC 8446 (4.6.3) intends."""
         while True:
             self._check_open()
             if self._has_read_all:

@@ -49,7 +49,6 @@ class HostSigns:
         self._thread = trio.CapacityLimiter(1)
 
     async def read(self) -> dict[str, float]:
-        """See `Signs.read`."""
         now = self._clock.now()
         signs = self._kernel.read(now)
         blocking = await self._with_timeout(partial(self._read_blocking, now))

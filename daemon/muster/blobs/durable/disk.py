@@ -22,8 +22,6 @@ T = TypeVar("T")
 
 
 class DiskCopies:
-    """See `ports.Copies`."""
-
     def __init__(self, service: BlobService, offload: Offload) -> None:
         self._service = service
         self._offload = offload

@@ -40,4 +40,4 @@ class Backend(Protocol):
         which must be called before the socket is closed."""
 
     def on_writable(self, sock: socket.socket, callback: Callback) -> Callback:
-        """As `on_readable`, for whenever the socket takes data."""
+        """Call back whenever the socket takes data. Returns a function that stops this."""

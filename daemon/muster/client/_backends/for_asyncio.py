@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 class AsyncioBackend:
-    """See `Backend`. `clock`: replaces that of the loop for the timeouts."""
+    """`clock`: replaces that of the loop for the timeouts."""
 
     def __init__(self, clock: Clock | None) -> None:
         self._loop = asyncio.get_running_loop()

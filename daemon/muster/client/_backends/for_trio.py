@@ -13,7 +13,7 @@ from muster.client._backends.base import Callback, Waiter
 
 
 class TrioBackend:
-    """See `Backend`. `clock`: replaces that of trio."""
+    """`clock`: replaces that of trio."""
 
     def __init__(self, clock: Clock | None) -> None:
         self._clock = clock or TrioClock()

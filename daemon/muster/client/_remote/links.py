@@ -55,7 +55,6 @@ class Link:
         return reply.result["verdict"] not in NO_QUORUM or reply.result["standing"] == "electing"
 
     def close(self) -> str:
-        """As `Transport.close`."""
         return self._transport.close(self.socket)
 
     def _exchange(self, request: bytes) -> FromServer:

@@ -105,7 +105,7 @@ class PoolExecutor(PicklingExecutor):
                 self._code = code
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
-        """As `Executor.shutdown`. The pool runs on."""
+        """Accept no more calls. The pool runs on."""
         with self._changed:
             self._is_shut_down = True
             flows = [*self._flows]
@@ -261,7 +261,7 @@ class PoolExecutor(PicklingExecutor):
                     self._unsent.pop(id_, None)
 
     def _first_jobs(self) -> dict[str, Chunk]:
-        """As many as the queue takes at a time. None of them waits for a later one's upload."""
+        """The jobs that the queue takes at a time. None of them waits for a later one's upload."""
         with self._changed:
             unsent = [*itertools.islice(self._unsent.items(), CHANGES_MAX)]
         jobs: dict[str, Chunk] = {}

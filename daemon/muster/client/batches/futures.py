@@ -75,8 +75,9 @@ class PicklingExecutor(Executor, abc.ABC):
         chunksize: int = CHUNK_CALLS_MAX,
         **options: Any,
     ) -> Iterator[T]:
-        """As `Executor.map`. Chunks adapt to the function, and `chunksize` is only their limit.
-        Large inputs are read as calls end, and calls wait while many large results are unread."""
+        """Apply a function to each input, and yield the results in order. Chunks adapt to the
+        function, and `chunksize` is only their limit. Large inputs are read as calls end, and calls
+        wait while many large results are unread."""
         if chunksize < 1:
             raise ValueError("chunksize must be at least 1")
         function = self._prepared(fn, min(chunksize, CHUNK_CALLS_MAX), is_shared=True)
@@ -155,7 +156,7 @@ class PicklingExecutor(Executor, abc.ABC):
 
     @abc.abstractmethod
     def _add(self, call: Call) -> None:
-        """See to it that the call runs."""
+        """Make sure that the call runs."""
 
 
 def resolve(ends: Iterable[End], read: Read | None = None) -> None:

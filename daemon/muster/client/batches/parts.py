@@ -31,7 +31,7 @@ class Part(bytearray):
 
 
 Input = bytes | tuple[bytes | Part, ...]
-"""As `Pickled`, before the upload."""
+"""A pickled value before its upload."""
 
 
 class Parts:

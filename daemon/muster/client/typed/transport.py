@@ -17,7 +17,7 @@ class AsyncTransport(Protocol):
         """Send a request, and return its result."""
 
     async def _change(self, method: str, /, **fields: Any) -> Any:
-        """As `call`, for a write that need not wait for the client's other writes."""
+        """Send a write that need not wait for the client's other writes."""
 
     def _items(self, method: str, /, **fields: Any) -> AsyncIterator[Any]:
         """Iterate over the items of a streaming request."""

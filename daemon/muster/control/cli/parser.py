@@ -88,7 +88,7 @@ class Parser(argparse.ArgumentParser):
     def parse_args(  # type: ignore[override]
         self, args: Any = None, namespace: argparse.Namespace | None = None
     ) -> argparse.Namespace:
-        """As argparse has it. The options of an earlier result, `namespace`, count as given."""
+        """The options of an earlier result, `namespace`, count as given."""
         before = getattr(namespace, GIVEN, Given())
         self.given.values = dict(before.values)
         self.given.repeated = dict(before.repeated)
@@ -97,7 +97,7 @@ class Parser(argparse.ArgumentParser):
         return parsed
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
-        """As argparse has it, but a command's own arguments are never options."""
+        """A command's own arguments are never options."""
         if self.usual_verb and (index := command_index(args)) < len(args):
             verbs = [action.choices or () for action in self._actions if action.dest == "verb"]
             if args[index] not in verbs[0] and args[index] not in ("-h", "--help"):
@@ -133,9 +133,9 @@ class Parser(argparse.ArgumentParser):
         return parsed, []
 
     def _get_values(self, action: argparse.Action, arg_strings: list[str]) -> Any:
-        """As argparse has it, but no option is empty. An empty one usually comes from an unset
-        variable, and would change the meaning: `--on "$NODE"` would allow every host. This also
-        records repeated options, whose first value argparse drops silently."""
+        """Refuse an empty option. It usually comes from an unset variable, and would change the
+        meaning: `--on "$NODE"` would allow every host. This also records repeated options, whose
+        first value argparse drops silently."""
         if action.option_strings and "" in arg_strings:
             raise argparse.ArgumentError(action, "it is empty: give it a value, or leave it out")
         value = super()._get_values(action, arg_strings)

@@ -64,7 +64,7 @@ class Email:
         self._offload = offload
 
     async def send(self, message: Message) -> PartlyRefused | None:
-        """See `Channel.send`. Cancelling ends the connection."""
+        """Cancelling ends the connection."""
         session = _Session(self._settings, message)
         refused: Mapping[str, Refusal] = {}
         failed: OSError | LocalError | None = None

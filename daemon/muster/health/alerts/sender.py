@@ -192,8 +192,7 @@ class AlertSender(Agent):
             await self._save(self._term, leadership)
 
     def _find_program_channels(self, term: _Term, leadership: Leadership) -> dict[str, str]:
-        """See `program_channels`: for programs with news, and those whose receivers are not
-        reached."""
+        """Look up the channels of programs with news, and those whose receivers are not reached."""
         channels = {}
         unreached = {
             name for name, channel in self.program_channels.items() if channel in self.failing

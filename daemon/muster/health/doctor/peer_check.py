@@ -349,7 +349,7 @@ class MemberDoctor:
     # --- checking -----------------------------------------------------------------------------
 
     async def check(self, targets: Sequence[Target]) -> list[PeerSeen]:
-        """See `check_nodes`. Errors: LocalError if there is no socket for the test packets."""
+        """Errors: LocalError if there is no socket for the test packets."""
         async with echoing(self._parts, await self._endpoint(), self._node.keys()) as echoes:
             return await check_nodes(self._parts, echoes, targets)
 

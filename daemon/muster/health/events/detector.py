@@ -91,12 +91,10 @@ class EventDetector(msgspec.Struct, eq=False):
     # --- what is known about members --------------------------------------------------------
 
     def name_of(self, node: str) -> str:
-        """See `MemberLookup`."""
         member = self._member(node)
         return member.name if member is not None and member.name else node
 
     def state_of(self, node: str) -> str:
-        """See `MemberLookup`."""
         member = self._member(node)
         return member.state.name.lower() if member is not None else "unknown"
 

@@ -44,7 +44,7 @@ from muster_protocol.programs.records import Container, Program
 from muster_protocol.units import format_duration, format_number
 
 DIGEST_CHARS: Final = len("sha256:") + 12
-"""As Podman and Docker abbreviate it."""
+"""Podman and Docker abbreviate a digest to this length."""
 
 LINE_CHARS_MAX: Final = 1_000
 """Longer lines of output are cut, because a browser fetches the page every few seconds."""

@@ -36,7 +36,7 @@ class AddressSource(Protocol):
     """One method to find other nodes."""
 
     name: str
-    """As `muster discovery` shows it, such as `mdns`."""
+    """The name in `muster discovery`, such as `mdns`."""
     timeout_s: float
     """The component cancels a search that takes longer."""
     interval_s: float

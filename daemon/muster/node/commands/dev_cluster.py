@@ -183,7 +183,7 @@ def _detach(run_cluster: Callable[[Callable[[], None]], int], directory: Path) -
 
 
 def _leader(cluster: LocalCluster) -> LocalNode:
-    """As `wait_for_leader`. If its addresses are in use, the error names the options that help."""
+    """Wait for a leader. If its addresses are in use, the error names the options that help."""
     try:
         return cluster.wait_for_leader(LEADER_TIMEOUT_S + PER_NODE_S * cluster.size)
     except LocalError as error:

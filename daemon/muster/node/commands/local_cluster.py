@@ -470,7 +470,7 @@ def _toml(sections: Settings) -> str:
 
 
 def ask(node: LocalNode, method: str, timeout_s: float = 2.0) -> Any:
-    """As `LocalNode.query`, for the tests and benchmarks that name a request."""
+    """Send a request by its name, for tests and benchmarks."""
     return node.query(lambda client: client.call(method), timeout_s)
 
 

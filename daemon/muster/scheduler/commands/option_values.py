@@ -220,7 +220,7 @@ class Kind(msgspec.Struct, frozen=True):
     unset: Any = None
     """The parsed value of an option that is not given."""
     action: str = "store"
-    """As in argparse."""
+    """The `action` for argparse."""
     store: Callable[[Any], Any] = lambda value: value
     """Converts the parsed value to that of the field."""
     write: Callable[[Any], Any] = lambda value: value

@@ -104,7 +104,7 @@ def programs(result: ProgramsResult) -> list[Block]:
 
 
 def with_members(result: ProgramsResult) -> list[Block]:
-    """As `programs`, with a line for each member of a group, and for each artifact."""
+    """The table of programs, with a line for each member of a group and each artifact."""
     rows = [
         [
             each.name,
@@ -135,7 +135,7 @@ def artifacts(program: Program) -> list[list[str]]:
 
 
 def programs_here(result: ProgramsResult) -> list[Block]:
-    """The same without a quorum."""
+    """The programs of this host, which are all that it knows without a quorum."""
     if not result.programs:
         return ["no programs run on this host; those of others are not known"]
     rows = [

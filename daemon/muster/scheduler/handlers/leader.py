@@ -19,7 +19,7 @@ CHECK_TIMEOUT_S: Final = 3.0
 """How long to wait for the hosts that still check whether they can run a program, if one can."""
 
 SLOW_CHECK_TIMEOUT_S: Final = 8.0
-"""The same if none can yet. A busy host answers after 5 s at the latest."""
+"""The wait if no host can run it yet. A busy host answers after 5 s at the latest."""
 
 POLL_INTERVAL_S: Final = 0.2
 

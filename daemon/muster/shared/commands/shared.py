@@ -301,7 +301,7 @@ def _lines(kind: str, parts: Mapping[str, str]) -> list[str]:
 
 
 def _data(kind: str, parts: Mapping[str, str]) -> bytes:
-    """The same for programs: a value is unchanged."""
+    """A value for programs, which get it unchanged."""
     end = "\n" if kind in ("set", "map") else ""
     return ("\n".join(_lines(kind, parts)) + end).encode()
 

@@ -105,7 +105,8 @@ class GroupCommit:
         return None
 
     async def _mark_when_idle(self) -> None:
-        """See `MARK_AFTER_S`. Under load, this task wakes once in that time."""
+        """Write the mark after `MARK_AFTER_S` without records. Under load, this task wakes once in
+        that time."""
         while True:
             await self._needs_mark.wait()
             while (idle_at := self._ended_at + MARK_AFTER_S) > self._clock.now():

@@ -489,7 +489,7 @@ class Journal:
             segment.is_closed = False
 
     def begin_mark(self) -> Callable[[], None] | None:
-        """As `begin_commit`, but for the mark which proves that the newest batch was synced, and no
+        """Return the work that writes the mark which proves that the newest batch was synced. No
         `end_commit` follows. Call this when no records have come for a while. The mark is not
         synced: a lost one proves nothing, and a present one is true."""
         segment = self._segments[-1] if self._segments else None

@@ -23,7 +23,6 @@ ERRORS: Final = "surrogateescape"
 """Names and attributes are bytes, and need not be text."""
 
 Acl = tuple[tuple[int, int, str], ...]
-"""As in `channel.PathMetadata`."""
 
 _KINDS: Final = {1: "user", 2: "user", 4: "group", 8: "group", 16: "mask", 32: "other"}
 _TAGS: Final = {(kind, tag in (2, 8)): tag for tag, kind in _KINDS.items()}

@@ -25,7 +25,7 @@ PIN_EXPIRY_S: Final = 7 * DAY_S
 """A host that is so far behind another replica gets a full copy. Its pin holds space."""
 
 OUTDATED_AFTER_S: Final = 600.0
-"""The same, when the image is nearly full."""
+"""The lag after which a host gets a full copy, when the image is nearly full."""
 
 PIN_RENEWAL_INTERVAL_S: Final = 60.0
 """An idle volume's catalog is written only so often."""
@@ -80,7 +80,6 @@ class Catalog(msgspec.Struct):
     sealed: Stamp | None = None
     """The stamp at the final snapshot. Another one means that somebody has edited the volume."""
     edits: int = 0
-    """As in `seal.Seal`."""
     pins: dict[str, Pin] = {}
     """By the `host` of other images."""
     verified: float = 0.0

@@ -240,7 +240,7 @@ class Store:
         self.bind()
 
     def adopt(self, subvolume: Path, catalog: Catalog, state: VolumeState) -> None:
-        """As `adopt_stage`, for any subvolume, and without a change to the directories."""
+        """Make any subvolume the live one, without a change to the directories."""
         self.set_aside(catalog)
         self.save(catalog)
         subvolumes.delete(self.live)  # as in `promote`

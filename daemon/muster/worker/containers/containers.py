@@ -56,7 +56,7 @@ from muster_protocol.programs.records import Health, Task
 from muster_protocol.programs.wording import say
 
 SECRETS: Final = "/run/secrets"
-"""As Podman and Docker have them."""
+"""Podman and Docker mount secrets here, too."""
 
 ARTIFACTS: Final = "/run/muster-artifacts"
 

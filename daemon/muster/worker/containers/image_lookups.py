@@ -143,7 +143,7 @@ class ImageLookups:
             return HostImage(error=str(error)[:ERROR_CHARS_MAX])
 
     async def _look_up(self, lookup: ImageLookup) -> HostImage | None:
-        """See `images.Source`. Errors: CannotStart."""
+        """Errors: CannotStart."""
         image = lookup.image
         tagged = self._before_pull.get(image) or await self._inspect(image)
         has_moved = await self._tags.has_moved(lookup, tagged.image.id)

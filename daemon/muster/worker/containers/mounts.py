@@ -68,7 +68,7 @@ def named_volumes(member: Task) -> list[tuple[str, str]]:
 def prepare_member_mounts(
     group_volume: Sequence[str], task: Task, volumes: Sequence[str], *, user: str, below: str
 ) -> Mounts:
-    """As `prepare_mounts`, for a member of a group with these directories."""
+    """Make these directories of a group ready for a member's container."""
     assert task.container is not None
     mounts = {
         target: f"{group_volume[0]}/{source}" if _is_name(source) else source

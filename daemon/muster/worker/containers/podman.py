@@ -82,7 +82,7 @@ class Podman:
             return NOT_STARTED, str(error)
 
     async def demand(self, *argv: str, what: str) -> str:
-        """The same for a command that must succeed. `what`: its purpose. Errors: CannotStart."""
+        """Run a command that must succeed. `what`: its purpose. Errors: CannotStart."""
         code, output = await self.ask(*argv)
         if code:
             raise CannotStart(f"cannot {what}: {last_line(code, output)}")

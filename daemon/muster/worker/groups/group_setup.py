@@ -36,7 +36,7 @@ _T = TypeVar("_T")
 FILL: Final = (sys.executable, "-Im", "muster.volumes.fill")
 
 FILL_TIMEOUT_S: Final = 3_600.0
-"""As long as the pull of the image may take."""
+"""The pull of the image may take this long."""
 
 
 class GroupSetup:

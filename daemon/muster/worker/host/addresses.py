@@ -61,7 +61,7 @@ FRAME_BYTES: Final = 64
 
 SIOCGIFFLAGS: Final = 0x8913
 IFF_RUNNING: Final = 0x40
-"""See netdevice(7)."""
+"""The interface has a carrier (netdevice(7))."""
 
 ETHERNET: Final = 1
 ARP: Final = 0x0806

@@ -51,7 +51,7 @@ class ConfigFiles:
 
     @contextlib.contextmanager
     def of_container(self, files: Sequence[ConfigFile]) -> Iterator[list[str]]:
-        """The same, with options of `podman run`. Each user in the container can read them."""
+        """The options of `podman run` that mount these files, for all users in the container."""
         if not files:
             yield []
             return

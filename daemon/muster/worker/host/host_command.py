@@ -289,7 +289,7 @@ class Commands:
     def token_of(
         self, order: RunInstance | CheckProgram, account: Account
     ) -> contextlib.AbstractContextManager[str]:
-        """As `secrets_of`, for a directory with `TOKEN_FILE`."""
+        """The directory with `TOKEN_FILE` until this ends, or "". Errors: CannotStart."""
         return self._written(order.name, token_files(order), account)
 
     def secrets_of(

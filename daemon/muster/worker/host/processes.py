@@ -43,7 +43,7 @@ STRAGGLER_TIMEOUT_S: Final = 1.0
 """When a command ends, its other processes have this time to end, too."""
 
 CLEANUP_TIMEOUT_S: Final = 10.0
-"""The same for a command that ends them itself, as Podman does."""
+"""The time for a command that ends its other processes itself, as Podman does."""
 
 PAYLOAD_TIMEOUT_S: Final = 10.0
 """For so long after its start, a command's stop signal waits for its `ProcessSpec.payload`."""
@@ -340,7 +340,7 @@ class _CgroupTree:
 
 
 class _SubreaperTree:
-    """The same below a subreaper."""
+    """The processes of a command, below a subreaper."""
 
     def __init__(self, command: ProcessSpec, output: int, lock: int) -> None:
         self._report, writing = os.pipe2(os.O_CLOEXEC)

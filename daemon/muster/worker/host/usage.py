@@ -88,7 +88,7 @@ def _read(source: Source, children: Mapping[int, list[int]]) -> tuple[int, float
 
 
 def _sum(pids: Iterable[int]) -> tuple[int, float]:
-    """The same for these processes. Memory that they share counts once."""
+    """The memory and processor time of these processes. Shared memory counts once."""
     private = 0
     shared = 0
     cpu_s = 0.0

@@ -435,7 +435,7 @@ def _seek_lines(file: BinaryIO, count: int) -> int:
 
 
 def _seek_matches(file: BinaryIO, count: int, text: bytes) -> int:
-    """As `_seek_lines`, for the lines with this text. It goes back by whole blocks."""
+    """Go to where the last lines with this text begin. It goes back by whole blocks."""
     end = file.seek(0, os.SEEK_END)
     while end and count > 0:
         start = file.seek(max(0, end - BLOCK_BYTES))

@@ -27,7 +27,7 @@ RETRY_INTERVAL_S: Final = 30.0
 """A failed check is repeated after this time: somebody may have installed the missing package."""
 
 REQUESTED_RETRY_INTERVAL_S: Final = 3.0
-"""The same if a user asks. `muster run` asks right after the first check."""
+"""A failed check is repeated after this time if a user asks, as `muster run` does at once."""
 
 
 class Attempt:

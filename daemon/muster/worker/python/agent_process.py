@@ -144,7 +144,7 @@ class AgentProcess:
         self.versions: dict[str, int] = {}
         """The version of each program that it has checked or run."""
         self.on_standby: dict[str, int] = {}
-        """The same for those whose agents may still start here after a check."""
+        """The versions of the programs whose agents may still start here after a check."""
         self.has_loaded = False
         """The import has ended, and so has the load of the resources."""
         self.is_load_cancelled = False

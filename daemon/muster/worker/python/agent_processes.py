@@ -78,11 +78,10 @@ class AgentProcesses:
         self._seen_programs: dict[bytes, set[str]] = {}
         """The programs that have been in any process of a key, while one of them is left."""
         self._standby_versions: Mapping[str, int] = {}
-        """As in `KeepAgents`."""
         self._isolated: set[bytes] = set()
         """The keys of instances that have ended a process, and so share none any more."""
         self._ended_in: dict[bytes, str] = {}
-        """As in `StartAgent`, for the next start of each instance, by its `_instance_key`."""
+        """`StartAgent.ended_in` for the next start of each instance, by its `_instance_key`."""
         self._unconnected: list[AgentProcess] = []
         """Processes without a connection to the daemon."""
         self._wanted = trio.Event()

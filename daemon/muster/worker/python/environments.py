@@ -48,7 +48,7 @@ REPLY_TIMEOUT_S: Final = 0.5
 """After this time, a check reports the progress. The leader waits a second for all hosts."""
 
 BUILD_TIMEOUT_S: Final = 3_600.0
-"""As for the pull of an image. PyTorch with CUDA has 3 GB."""
+"""PyTorch with CUDA has 3 GB."""
 
 BUILDS_MAX: Final = 8
 """At a time. `muster apply` may declare hundreds of programs."""

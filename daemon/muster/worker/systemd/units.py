@@ -53,7 +53,7 @@ DROP_IN: Final = "zz-muster.conf"
 condition there removes all that came before."""
 
 FORMER_DROP_IN: Final = "50-muster.conf"
-"""As version 0.3.0 called it."""
+"""Its name in release 0.3.0."""
 
 CONDITION: Final = """\
 # This unit starts only while the cluster runs it on this host: see muster ps. muster-worker writes

@@ -147,7 +147,6 @@ class Replicator:
         """The newest report about the image."""
 
     def follow(self, order: DataOrder | None) -> None:
-        """See `InstanceVolume`."""
         if order is None:
             self._all_tasks.deadline = trio.current_time() + GIVE_UP_AFTER_S
         elif not self._has_ended:  # otherwise, the same hosts get the final snapshots

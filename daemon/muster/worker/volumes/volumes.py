@@ -371,7 +371,6 @@ class Volumes:
     # --- programs that do not run -------------------------------------------------------------
 
     def send(self, checks: Sequence[CheckProgram], nursery: trio.Nursery) -> None:
-        """See `SendVolumes`."""
         for name, (check, _) in list(self._sending.items()):
             if check not in checks:
                 self._sending.pop(name)[1].cancel()
@@ -485,7 +484,6 @@ class Volumes:
         return any(each.mark.term == epoch and not each.why_not for each in replicas)
 
     def follow(self, name: str, order: DataOrder | None) -> None:
-        """See `InstanceVolume`."""
         if name in self._running:
             self._running[name].follow(order)
 

@@ -78,8 +78,8 @@ def encode_datagram(messages: Sequence[Any], cluster: ClusterId) -> bytes:
 
 
 def encode_largest_datagram(messages: Sequence[Any], cluster: ClusterId) -> bytes:
-    """As `encode_datagram`, but padded to `BODY_BYTES_MAX`, to test whether such a packet gets
-    through. Pass only a few small messages."""
+    """A body that is padded to `BODY_BYTES_MAX`, to test whether such a packet gets through. Pass
+    only a few small messages."""
     padding = BODY_BYTES_MAX - len(encode((MINOR_VERSION, cluster, messages, b"")))
     padding -= 1  # a long value's header has one byte more than that of b""
     body = encode((MINOR_VERSION, cluster, messages, bytes(padding)))

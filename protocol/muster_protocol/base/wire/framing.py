@@ -66,8 +66,8 @@ def encoded(
     around: int = 0,
     encoder: Callable[[Any], bytes] = encode,
 ) -> bytes:
-    """As `encode`, for a value of a user. `name`, `around`: as in `check_depth`. Errors:
-    CannotEncode, such as "the reply has a Socket at items[3].source"."""
+    """Encode a value of a user. `name`, `around`: as in `check_depth`. Errors: CannotEncode, such
+    as "the reply has a Socket at items[3].source"."""
     try:
         data = encoder(value)
     except ENCODING_ERRORS as error:
@@ -104,7 +104,7 @@ def check_depth(value: Any, name: str, *, around: int = 0) -> None:
 
 
 def _inside(value: Any) -> Iterable[Any]:
-    """As `_parts`, without the paths, and fast for the usual types."""
+    """The parts of a value without their paths, which is fast for the usual types."""
     if isinstance(value, dict):
         return value.values()
     if isinstance(value, list):

@@ -32,7 +32,7 @@ SIGNAL: Final = (
     r"|RTMIN(\+([1-9]|1[0-5]))?|RTMAX(-([1-9]|1[0-4]))?)"
     r"|(?!3[23])([1-9]|[1-5][0-9]|6[0-4])"
 )
-"""As signal(7) has them. The C library keeps 32 and 33 for itself."""
+"""The signals of signal(7). The C library keeps 32 and 33 for itself."""
 
 CAPABILITY: Final = (
     r"ALL|AUDIT_(CONTROL|READ|WRITE)|BLOCK_SUSPEND|BPF|CHECKPOINT_RESTORE|CHOWN|DAC_OVERRIDE"
@@ -41,7 +41,7 @@ CAPABILITY: Final = (
     r"|SET(FCAP|GID|PCAP|UID)|SYSLOG|WAKE_ALARM"
     r"|SYS_(ADMIN|BOOT|CHROOT|MODULE|NICE|PACCT|PTRACE|RAWIO|RESOURCE|TIME|TTY_CONFIG)"
 )
-"""As capabilities(7) has them."""
+"""The names of capabilities(7)."""
 
 SECURITY_OPTION: Final = (
     r"no-new-privileges|(apparmor|label|mask|proc-opts|seccomp|unmask)=[A-Za-z0-9_/*][\w/*:.=-]*"

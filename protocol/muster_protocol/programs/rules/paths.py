@@ -23,7 +23,7 @@ NONCHARACTERS: Final = range(0xFDD0, 0xFDF0)
 """Besides the last two of each plane. systemd ignores a file of variables that has one."""
 
 VOLUME_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,254}")
-"""As Podman has it. It is also the name of a folder."""
+"""Podman's rule for a volume's name. It is also the name of a folder."""
 
 FILE_NAME_BYTES_MAX: Final = 255
 PATH_BYTES_MAX: Final = 1_024

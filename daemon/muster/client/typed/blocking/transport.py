@@ -18,7 +18,7 @@ class Transport(Protocol):
         """Send a request, and return its result."""
 
     def _change(self, method: str, /, **fields: Any) -> Any:
-        """As `call`, for a write that need not wait for the client's other writes."""
+        """Send a write that need not wait for the client's other writes."""
 
     def _items(self, method: str, /, **fields: Any) -> Iterator[Any]:
         """Iterate over the items of a streaming request."""
