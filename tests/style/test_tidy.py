@@ -218,3 +218,8 @@ def test_nothing_names_a_package_index() -> None:
         if re.search(r"https?://", path.read_text(encoding="utf-8")):
             named.append(relative(path))
     assert named == []
+
+
+def test_no_docstring_only_points_elsewhere() -> None:
+    pointer = re.compile(r'"""(As|As in|As for|See|Like) `[\w.]+`\."""')
+    assert [relative(path) for path in SOURCES if pointer.search(path.read_text("utf-8"))] == []

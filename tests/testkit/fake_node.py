@@ -15,9 +15,7 @@ from muster.base.config.schema import Config
 from muster.base.world import Clock, Entropy, SeededEntropy, TrioClock, World
 from muster.context import ClusterIdentity
 from muster.runtime.bus import Bus
-from muster_protocol.programs.conditions import (
-    Condition,
-)
+from muster_protocol.programs.conditions import Condition
 from muster_protocol.store.quorum import QuorumVerdict, Standing
 from muster_protocol.types import NodeId
 

@@ -32,9 +32,7 @@ from muster_protocol.programs.records import (
     Program,
     allocation_key,
 )
-from muster_protocol.programs.workloads import (
-    is_agent,
-)
+from muster_protocol.programs.workloads import is_agent
 from muster_protocol.types import NodeId
 
 if TYPE_CHECKING:

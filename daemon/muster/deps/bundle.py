@@ -23,9 +23,7 @@ from muster.deps.resolving import Resolver, write_lines
 from muster_protocol.errors import UsageError
 from muster_protocol.programs.dependencies import project_directory
 from muster_protocol.programs.records import AgentCode, Dependencies, Task
-from muster_protocol.programs.workloads import (
-    is_host_process,
-)
+from muster_protocol.programs.workloads import is_host_process
 
 if TYPE_CHECKING:
     import argparse

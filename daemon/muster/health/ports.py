@@ -9,9 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Protocol
 
 from muster.store.access import StoreAccess
-from muster_protocol.programs.conditions import (
-    Condition,
-)
+from muster_protocol.programs.conditions import Condition
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Mapping, Sequence

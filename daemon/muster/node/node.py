@@ -46,10 +46,7 @@ from muster_protocol.base.wire.hello import Purpose
 from muster_protocol.effects import Notify
 from muster_protocol.errors import ConfigError, SafetyViolation, StorageCorrupt, StorageError
 from muster_protocol.health.event_rules import SIGNALS
-from muster_protocol.membership.events import (
-    LeaveRequested,
-    StopRequested,
-)
+from muster_protocol.membership.events import LeaveRequested, StopRequested
 from muster_protocol.membership.peers import RECORD_NAME as PEERS_RECORD
 from muster_protocol.store.versions import ReleaseTooOld
 from muster_protocol.types import Address, NodeId, Severity

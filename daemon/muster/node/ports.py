@@ -11,9 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from muster.base.config.paths import tokens_socket
 from muster.store.handlers.stored_records import StoredRecords
-from muster_protocol.programs.conditions import (
-    Condition,
-)
+from muster_protocol.programs.conditions import Condition
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence

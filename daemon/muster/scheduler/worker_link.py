@@ -31,6 +31,7 @@ from muster.scheduler.host_metrics import HostMetrics
 from muster.scheduler.names.latest import LatestNames
 from muster.scheduler.renewal_relay import RenewalRelay
 from muster.scheduler.volume_link import VolumeLink
+from muster_protocol.base import features
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.base.wire.heartbeats import HeartbeatAck
 from muster_protocol.base.wire.hello import Purpose
@@ -44,7 +45,7 @@ from muster_protocol.programs.exchange import (
     RenewalReply,
     WorkerRenewal,
 )
-from muster_protocol.programs.failover import FAILOVER_SINCE, DaemonNotice, FailoverTime, Fallback
+from muster_protocol.programs.failover import DaemonNotice, FailoverTime, Fallback
 from muster_protocol.programs.images import ImageLookup
 from muster_protocol.scheduler.overview import OVERVIEWS, Overview, OverviewRequest
 from muster_protocol.store.quorum import Standing
@@ -422,7 +423,8 @@ class WorkerLink(Agent):
         return DaemonNotice(is_fast and not is_leaving, self._is_restarting)
 
     def _knows_notices(self, renew: WorkerRenewal) -> bool:
-        return min(renew.version, self._node.cluster_version()) >= FAILOVER_SINCE
+        is_enabled = features.FAST_FAILOVER.in_cluster(self._node.cluster_version())
+        return is_enabled and renew.knows(features.FAST_FAILOVER)
 
     def _notify_worker(self, renew: WorkerRenewal) -> None:
         if renew.notice != self._notice and self._knows_notices(renew) and self._relay is not None:
@@ -433,7 +435,7 @@ class WorkerLink(Agent):
         self._notify_worker(renew)
         self._report_lapse(renew)
         if self._notice.is_fast and not self._knows_notices(renew):
-            is_old = renew.version < FAILOVER_SINCE
+            is_old = not renew.knows(features.FAST_FAILOVER)
             fallback = Fallback.OLD_WORKER if is_old else Fallback.OLD_CLUSTER
             failover = FailoverTime(is_fast=True, fallback=fallback)
             renew = msgspec.structs.replace(renew, failover=failover)

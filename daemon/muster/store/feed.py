@@ -14,10 +14,7 @@ import trio
 
 from muster.base.polling import until_poll
 from muster_protocol.errors import Refused
-from muster_protocol.store.history import (
-    History,
-    Page,
-)
+from muster_protocol.store.history import History, Page
 
 if TYPE_CHECKING:
     from muster.base.world import Clock

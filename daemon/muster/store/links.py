@@ -31,6 +31,7 @@ import trio
 
 from muster.base.polling import next_poll
 from muster_protocol.backoff import ExponentialBackoff
+from muster_protocol.base import features
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.base.wire.hello import Purpose
 from muster_protocol.base.wire.raft import Configuration, RaftFrame, decode_frame
@@ -70,8 +71,7 @@ KEEP_ALIVE: Final = b"\xc0"
 """MessagePack nil: no Raft frame looks like it."""
 
 UNREACHED: Final = b"\xc2"
-UNREACHED_SINCE: Final = 5
-"""MessagePack false, from this minor version on: the sender cannot connect to the receiver."""
+"""MessagePack false, to a peer with `features.UNREACHED`: the sender cannot connect to it."""
 
 
 class _Link(msgspec.Struct):
@@ -160,7 +160,7 @@ class VoterLinks:
     def report_unreached(self, peer: NodeId) -> None:
         """Notify a peer that it accepts no connections from this node, if its release
         understands."""
-        if peer in self.peers_with_minor(UNREACHED_SINCE):
+        if peer in self.peers_with(features.UNREACHED):
             self._send(peer, UNREACHED)
 
     def _send(self, peer: NodeId, data: bytes) -> None:
@@ -175,10 +175,10 @@ class VoterLinks:
         if len(link.queue) > QUEUE_FRAMES_MAX or link.queued_bytes > QUEUE_BYTES_MAX:
             self._drop(peer, link)
 
-    def peers_with_minor(self, minor: int) -> list[NodeId]:
-        """The connected nodes whose release knows this minor version."""
+    def peers_with(self, feature: features.Feature) -> list[NodeId]:
+        """The connected nodes whose release knows this feature."""
         links = self._links.items()
-        return [peer for peer, link in links if link.connection.peer.minor_max >= minor]
+        return [peer for peer, link in links if feature.in_peer(link.connection.peer.minor_max)]
 
     def _send_at_once(self, link: _Link, data: bytes) -> bool:
         try:

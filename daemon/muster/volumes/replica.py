@@ -34,15 +34,7 @@ from muster.base import libc
 from muster.base.atomic_files import sync_directory
 from muster.volumes import channel
 from muster.volumes.channel import Data, End, PathMetadata, Record
-from muster.volumes.files import (
-    ACLS,
-    TOP,
-    Volume,
-    acl_value,
-    attributes_of,
-    owner_number,
-    top_of,
-)
+from muster.volumes.files import ACLS, TOP, Volume, acl_value, attributes_of, owner_number, top_of
 from muster.volumes.metadata import VolumeMetadata, VolumeState
 from muster.volumes.progress import with_progress
 from muster_protocol.base.wire.framing import Decoder, encode

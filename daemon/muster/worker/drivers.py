@@ -47,12 +47,7 @@ from muster.worker.systemd.journal import UnitJournal
 from muster.worker.systemd.units import runs_unasked, start_unit, why_not_unit, why_not_volume
 from muster_protocol.errors import LocalError, UsageError
 from muster_protocol.programs import ingress, workloads
-from muster_protocol.programs.exchange import (
-    CheckProgram,
-    Described,
-    HealthChecked,
-    Killed,
-)
+from muster_protocol.programs.exchange import CheckProgram, Described, HealthChecked, Killed
 from muster_protocol.programs.reasons import Reason
 from muster_protocol.programs.records import Container, Task
 

@@ -21,17 +21,10 @@ from muster.worker.groups.parents import Parent
 from muster.worker.host.held_addresses import HeldAddresses
 from muster.worker.host.host_command import Commands, ProcessSpec
 from muster.worker.host.processes import Processes, RunningCommand
-from muster.worker.instances import (
-    CannotStart,
-    ExitStatus,
-    OrderedInstance,
-    RunningInstance,
-)
+from muster.worker.instances import CannotStart, ExitStatus, OrderedInstance, RunningInstance
 from muster.worker.output.logs import InstanceLog
 from muster.worker.python.agent_process import AgentInstance
-from muster_protocol.programs.exchange import (
-    HealthChecked,
-)
+from muster_protocol.programs.exchange import HealthChecked
 from muster_protocol.programs.reasons import Reason
 
 LAST_OUTPUT_TIMEOUT_S: Final = 1.0

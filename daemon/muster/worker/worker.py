@@ -43,9 +43,7 @@ from muster.worker.host.held_addresses import HeldAddresses
 from muster.worker.host.host_command import Accounts, Commands
 from muster.worker.host.host_facts import host_facts
 from muster.worker.host.processes import Processes
-from muster.worker.instances import (
-    OrderedInstance,
-)
+from muster.worker.instances import OrderedInstance
 from muster.worker.lease import Lease
 from muster.worker.leftovers import FILES, PODMAN_USED
 from muster.worker.load_reports import report_usage

@@ -31,11 +31,7 @@ from muster_protocol.control.bases import (
     Right,
 )
 from muster_protocol.programs.agent_names import CalledName
-from muster_protocol.programs.conditions import (
-    Condition,
-    judge,
-    stops_calls,
-)
+from muster_protocol.programs.conditions import Condition, judge, stops_calls
 from muster_protocol.programs.failover import FALLBACK_TEXTS, FailoverTime
 from muster_protocol.programs.reasons import Cause, Reason
 from muster_protocol.programs.records import (

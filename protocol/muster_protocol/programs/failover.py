@@ -27,9 +27,8 @@ from typing import Final
 
 import msgspec
 
+from muster_protocol.base.features import FAST_FAILOVER
 from muster_protocol.store.leases import EXPIRY_TIMEOUT_S, LEASE_S
-
-FAILOVER_SINCE: Final = 6
 
 CLOCK_FACTOR: Final = EXPIRY_TIMEOUT_S / LEASE_S
 """Others wait so many times as long as a lease lasts, because clocks run at different rates."""
@@ -77,7 +76,7 @@ FALLBACK_TEXTS: Final[Mapping[Fallback, str]] = {
     Fallback.UNITS: "a systemd unit or a command as root needs more time to end",
     Fallback.FEW_OBSERVERS: "fewer than two other voters acknowledge the heartbeats",
     Fallback.UNSTEADY: "the heartbeats have not been steady for 10 s yet",
-    Fallback.OLD_CLUSTER: f"fast failover needs cluster version {FAILOVER_SINCE}",
+    Fallback.OLD_CLUSTER: f"fast failover needs cluster version {FAST_FAILOVER.cluster_version}",
     Fallback.OLD_WORKER: "muster-worker is an older release",
 }
 

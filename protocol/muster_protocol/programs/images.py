@@ -13,15 +13,12 @@ after somebody has pulled the tag by hand. Both make a new declaration, which ca
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import Final, Literal
+from typing import Literal
 
 import msgspec
 from msgspec.structs import replace
 
 from muster_protocol.programs.records import Container, Program, Task
-
-DIGESTS_SINCE: Final = 6
-"""The version, of the cluster and of its workers, from which on images are pinned."""
 
 Source = Literal["tag", "digest", "host", "registry", "pull"]
 """What a host does for a lookup:

@@ -17,9 +17,7 @@ import msgspec
 from muster_protocol.errors import UsageError
 from muster_protocol.programs.exchange import CallStats
 from muster_protocol.programs.records import Program
-from muster_protocol.programs.workloads import (
-    is_agent,
-)
+from muster_protocol.programs.workloads import is_agent
 
 TARGETS_MAX: Final = 8
 """A program has at most so many targets. Its problem names all that it misses."""

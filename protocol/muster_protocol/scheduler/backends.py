@@ -14,9 +14,7 @@ from collections.abc import Collection, Container, Iterable, Mapping
 
 from msgspec.structs import replace
 
-from muster_protocol.programs.conditions import (
-    condition_of,
-)
+from muster_protocol.programs.conditions import condition_of
 from muster_protocol.programs.exchange import MemberPhase
 from muster_protocol.programs.members import outdated_members
 from muster_protocol.programs.records import Program, Route

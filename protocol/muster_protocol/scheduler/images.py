@@ -8,9 +8,10 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from muster_protocol.base import features
 from muster_protocol.programs import images
 from muster_protocol.programs.history import DECLARATIONS, history_key
-from muster_protocol.programs.images import DIGESTS_SINCE, HostImage, ImageLookup
+from muster_protocol.programs.images import HostImage, ImageLookup
 from muster_protocol.programs.records import PROGRAMS, Program, StoredRecord, record_bytes
 from muster_protocol.scheduler.changes import PlannedChange
 from muster_protocol.scheduler.overview import ImageProblem
@@ -70,7 +71,7 @@ class Images:
 
     def of(self, worker: ReportedWorker) -> tuple[ImageLookup, ...]:
         """The lookups that this worker makes."""
-        if worker.node not in self._hosts or worker.renew.version < DIGESTS_SINCE:
+        if worker.node not in self._hosts or not worker.renew.knows(features.DIGESTS):
             return ()
         host, _ = self._hosts[worker.node]
         lookups = (*self._standing, *self._requested)
@@ -121,11 +122,11 @@ class Images:
 
     def _older(self, lookup: ImageLookup) -> list[str]:
         asked = self._asked(lookup)
-        return [name for name, worker in asked.items() if worker.renew.version < DIGESTS_SINCE]
+        return [name for name, worker in asked.items() if not worker.renew.knows(features.DIGESTS)]
 
     def _result(self, lookup: ImageLookup, now: float) -> HostImage | None:
         """The reply that counts; None while a better one may come."""
-        workers = [w for w in self._asked(lookup).values() if w.renew.version >= DIGESTS_SINCE]
+        workers = [w for w in self._asked(lookup).values() if w.renew.knows(features.DIGESTS)]
         replies = [worker.images[lookup] for worker in workers if lookup in worker.images]
         best = max(replies, key=_rank, default=HostImage(error="no host can run it"))
         if len(replies) == len(workers):

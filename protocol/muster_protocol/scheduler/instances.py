@@ -24,9 +24,7 @@ from muster_protocol.programs.agent_names import SHARDS
 from muster_protocol.programs.reasons import Code, Reason, code_of
 from muster_protocol.programs.records import Allocation, InstanceEnd, Program, Task
 from muster_protocol.programs.wording import say
-from muster_protocol.programs.workloads import (
-    is_address,
-)
+from muster_protocol.programs.workloads import is_address
 from muster_protocol.types import NodeId
 
 STABLE_S: Final = 60.0

@@ -22,9 +22,7 @@ from muster_protocol.programs.exchange import EXPIRY_TIMEOUT_S, InstanceState, P
 from muster_protocol.programs.reasons import LOADS, Code, Reason, code_of
 from muster_protocol.programs.records import MOVES, Allocation, Program, StoredRecord
 from muster_protocol.programs.wording import say
-from muster_protocol.programs.workloads import (
-    is_address,
-)
+from muster_protocol.programs.workloads import is_address
 from muster_protocol.scheduler.changes import ClusterSignal, PlannedChange
 from muster_protocol.scheduler.hosts import Hosts
 from muster_protocol.scheduler.instances import avoided

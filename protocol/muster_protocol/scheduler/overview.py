@@ -12,12 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from muster_protocol.base.wire.framing import Decoder
-from muster_protocol.programs.conditions import (
-    Condition,
-    Down,
-    condition_of,
-    program_condition,
-)
+from muster_protocol.programs.conditions import Condition, Down, condition_of, program_condition
 from muster_protocol.programs.exchange import FinalStep, Gpu, HostData, InstanceState, Phase
 from muster_protocol.programs.failover import FailoverTime
 from muster_protocol.programs.images import HostImage, ImageLookup
@@ -34,9 +29,7 @@ from muster_protocol.programs.records import (
 from muster_protocol.programs.released_reasons import OF_HOST, OF_NOTE, received
 from muster_protocol.programs.rollouts import Failure
 from muster_protocol.programs.wording import say
-from muster_protocol.programs.workloads import (
-    is_agent,
-)
+from muster_protocol.programs.workloads import is_agent
 from muster_protocol.scheduler import gpus
 from muster_protocol.scheduler.balance import Move
 from muster_protocol.scheduler.capacity import Shortage

@@ -18,18 +18,13 @@ from msgspec.structs import replace
 
 from muster_protocol.health.cluster_health import most_severe_first
 from muster_protocol.health.problems import Problem
-from muster_protocol.programs.conditions import (
-    Serving,
-    health_note,
-)
+from muster_protocol.programs.conditions import Serving, health_note
 from muster_protocol.programs.exchange import HostData, MemberPhase, Phase
 from muster_protocol.programs.ingress import is_ingress
 from muster_protocol.programs.reasons import FAILED_LOADS, LOADS, Code, code_of
 from muster_protocol.programs.records import DataRules, Fence, Origin, Program
 from muster_protocol.programs.schedule import next_run, run_due
-from muster_protocol.programs.workloads import (
-    is_agent,
-)
+from muster_protocol.programs.workloads import is_agent
 from muster_protocol.scheduler.gpus import is_queued
 from muster_protocol.scheduler.instances import CLOCK_SKEW_S, FAILURES_MAX, STABLE_S, has_failed
 from muster_protocol.scheduler.kinds import kind_of

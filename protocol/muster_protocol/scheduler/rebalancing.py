@@ -28,9 +28,7 @@ from typing import Final
 
 from muster_protocol.programs.exchange import HostLoad
 from muster_protocol.programs.records import Allocation, Program, StoredRecord
-from muster_protocol.programs.workloads import (
-    is_agent,
-)
+from muster_protocol.programs.workloads import is_agent
 from muster_protocol.scheduler.balance import Levels, LoadForecast, Movable, Move, mixed
 from muster_protocol.scheduler.hosts import Hosts
 from muster_protocol.scheduler.instances import may_move

@@ -6,11 +6,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from muster_protocol.programs.conditions import (
-    Starting,
-    condition_of,
-    serves,
-)
+from muster_protocol.programs.conditions import Starting, condition_of, serves
 from muster_protocol.programs.exchange import InstanceState, MemberPhase
 from muster_protocol.programs.records import Allocation, Program, Task
 from muster_protocol.programs.workloads import is_agent

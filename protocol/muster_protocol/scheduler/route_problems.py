@@ -10,10 +10,7 @@ from msgspec.structs import replace
 
 from muster_protocol.health.problems import Problem
 from muster_protocol.programs import ingress
-from muster_protocol.programs.conditions import (
-    Down,
-    condition_of,
-)
+from muster_protocol.programs.conditions import Down, condition_of
 from muster_protocol.programs.ingress import NameReport
 from muster_protocol.scheduler.overview import Overview, RouteView, program_conditions
 from muster_protocol.types import Severity

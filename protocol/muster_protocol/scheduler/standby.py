@@ -10,9 +10,7 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
 from muster_protocol.programs.records import Program, StoredRecord
-from muster_protocol.programs.workloads import (
-    is_agent,
-)
+from muster_protocol.programs.workloads import is_agent
 from muster_protocol.scheduler.worker_sessions import ReportedWorker
 
 STANDBY_S: Final = 3.0

@@ -10,9 +10,7 @@ from __future__ import annotations
 from collections.abc import Container, Mapping
 from typing import Final
 
-from muster_protocol.programs.workloads import (
-    is_agent,
-)
+from muster_protocol.programs.workloads import is_agent
 from muster_protocol.scheduler.changes import PlannedChange
 from muster_protocol.scheduler.decision import Decision
 from muster_protocol.scheduler.member_updates import MemberUpdate

@@ -17,9 +17,7 @@ from muster_protocol.backoff import ExponentialBackoff
 from muster_protocol.programs.exchange import CheckKey, CheckProgram, Fit
 from muster_protocol.programs.images import is_unresolved
 from muster_protocol.programs.reasons import LOADS, Code, code_of
-from muster_protocol.programs.workloads import (
-    is_address,
-)
+from muster_protocol.programs.workloads import is_address
 
 FIT_INTERVAL_S: Final = 10.0
 """How often a host checks again whether it can run a program: its disk may be mounted by then."""

@@ -9,9 +9,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from muster_protocol.programs.exchange import CheckProgram, Order, StopInstance
-from muster_protocol.programs.workloads import (
-    is_agent,
-)
+from muster_protocol.programs.workloads import is_agent
 
 ORPHANED_S: Final = 60.0
 """A worker keeps its trial processes for so long after its session has ended. An overloaded host

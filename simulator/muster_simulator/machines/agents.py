@@ -40,14 +40,7 @@ from muster_protocol.limits import STORE_BYTES_MAX
 from muster_protocol.programs.agent_names import held_name, holder_of, instance_of, key_of
 from muster_protocol.programs.exchange import AskToStop, Launch
 from muster_protocol.programs.records import STATES, allocation_key, entries_of
-from muster_protocol.store.commands import (
-    Command,
-    Done,
-    Get,
-    KeyValue,
-    List,
-    Transacted,
-)
+from muster_protocol.store.commands import Command, Done, Get, KeyValue, List, Transacted
 from muster_protocol.types import NodeId
 from muster_protocol.worker.machine import WorkerMachine
 from muster_simulator.checkers.violated import Violated

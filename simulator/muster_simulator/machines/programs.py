@@ -19,13 +19,7 @@ from muster.store.disaster_recovery import REVISIONS_SKIPPED
 from muster_protocol.agents.state import has_saved
 from muster_protocol.effects import Effect
 from muster_protocol.programs import exchange
-from muster_protocol.programs.records import (
-    FENCES,
-    RESUME,
-    SESSIONS,
-    Fence,
-    record_bytes,
-)
+from muster_protocol.programs.records import FENCES, RESUME, SESSIONS, Fence, record_bytes
 from muster_protocol.scheduler.changes import PlannedChange
 from muster_protocol.scheduler.director import Director
 from muster_protocol.scheduler.fencing import UnresponsiveHost, to_try
@@ -38,12 +32,7 @@ from muster_protocol.types import NodeId
 from muster_protocol.worker.machine import WorkerMachine
 from muster_simulator.checkers.violated import Violated
 from muster_simulator.machines.voter import EventHeap, NodePath
-from muster_simulator.machines.worker_hosts import (
-    RESTART_S,
-    HostProcess,
-    WorkerHost,
-    WorkerHosts,
-)
+from muster_simulator.machines.worker_hosts import RESTART_S, HostProcess, WorkerHost, WorkerHosts
 
 # --- programs -------------------------------------------------------------------------------------
 

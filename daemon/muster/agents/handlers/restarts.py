@@ -18,9 +18,7 @@ from muster_protocol.programs.records import (
     allocation_key,
     record_bytes,
 )
-from muster_protocol.programs.workloads import (
-    is_agent,
-)
+from muster_protocol.programs.workloads import is_agent
 from muster_protocol.scheduler.stored import no_program
 
 STOPPED_POLL_INTERVAL_S: Final = 0.1

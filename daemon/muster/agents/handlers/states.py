@@ -15,14 +15,9 @@ from muster.control.requests import Caller, Handlers
 from muster.store.handlers.stored_records import StoredRecords
 from muster_protocol.agents import link
 from muster_protocol.agents.entries import PURGE_MARKER
-from muster_protocol.agents.planned import (
-    RESET,
-    PlannedAction,
-    planned_in,
-    problem,
-    without,
-)
+from muster_protocol.agents.planned import RESET, PlannedAction, planned_in, problem, without
 from muster_protocol.agents.state import APARTS, SAVED_STATES, STATE_BYTES_MAX, SavedState
+from muster_protocol.base import features
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.control import programs as p
 from muster_protocol.control.bases import DoneResult
@@ -33,7 +28,6 @@ from muster_protocol.programs.records import (
     APART,
     DECODERS,
     ENTRIES,
-    ENTRIES_SINCE,
     STATES,
     Program,
     allocation_key,
@@ -119,7 +113,7 @@ class StateHandlers(Handlers[AgentHandlerContext]):
 
         async def change(program: Program) -> Program:
             await records.write(STATES + agent, None)
-            if self._node.cluster_version() >= ENTRIES_SINCE:
+            if features.ENTRIES.in_cluster(self._node.cluster_version()):
                 await records.delete_prefix(entries_of(agent))
             if program.has_many_agents and not key:
                 for prefix in (STATES, ENTRIES):

@@ -18,12 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 import msgspec
 
 from muster.base.notices import Refusals
-from muster_protocol.base.crypto.sealing import (
-    BOOT_SALT_BYTES,
-    NONCE_BYTES,
-    Delivery,
-    PacketSealer,
-)
+from muster_protocol.base.crypto.sealing import BOOT_SALT_BYTES, NONCE_BYTES, Delivery, PacketSealer
 from muster_protocol.base.wire.datagram import (
     check_cluster,
     decode_datagram,

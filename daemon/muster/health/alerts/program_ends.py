@@ -16,10 +16,7 @@ from muster_protocol.agents.log_labels import unlabelled
 from muster_protocol.base.wire.membership import MemberState
 from muster_protocol.errors import MusterError
 from muster_protocol.health.problems import HOST_DOWN_KEYS, LINES_MAX, Notice, ended, program_of
-from muster_protocol.programs.conditions import (
-    Serving,
-    serves,
-)
+from muster_protocol.programs.conditions import Serving, serves
 from muster_protocol.programs.records import (
     ALLOCATIONS,
     DECODERS,
@@ -29,9 +26,7 @@ from muster_protocol.programs.records import (
     Program,
     allocation_key,
 )
-from muster_protocol.programs.workloads import (
-    is_agent,
-)
+from muster_protocol.programs.workloads import is_agent
 from muster_protocol.scheduler.instances import has_failed
 from muster_protocol.scheduler.stored import items
 from muster_protocol.store.commands import Done, Get, Operation, StoreResult

@@ -26,13 +26,7 @@ from muster_protocol.base.crypto.certificates import unverified_identity
 from muster_protocol.base.wire import diagnosis as wire
 from muster_protocol.base.wire.diagnosis import FINE, FRAGMENTED, NONE, SMALL, UNTRIED
 from muster_protocol.base.wire.hello import Hello, Purpose
-from muster_protocol.base.wire.membership import (
-    PRESENT,
-    Ack,
-    MembershipMessage,
-    MemberState,
-    Ping,
-)
+from muster_protocol.base.wire.membership import PRESENT, Ack, MembershipMessage, MemberState, Ping
 from muster_protocol.control.methods import PeerSeen
 from muster_protocol.errors import LocalError, RemoteError
 from muster_protocol.types import Address, NodeId

@@ -19,12 +19,7 @@ from muster.health.monitor.problems import problems_of
 from muster.runtime.host import HostState
 from muster.version import __version__
 from muster_protocol.base.wire.membership import MemberState
-from muster_protocol.programs.conditions import (
-    Down,
-    Impaired,
-    Serving,
-    Starting,
-)
+from muster_protocol.programs.conditions import Down, Impaired, Serving, Starting
 from muster_protocol.store.quorum import Standing
 from muster_protocol.store.raft.events import Role
 from muster_protocol.types import Severity

@@ -11,12 +11,7 @@ import msgspec
 from muster.health.page.collect import LOSS_SHOWN_S, PageView
 from muster_protocol.control.methods import EventItem
 from muster_protocol.control.programs import InstanceRow, ProgramRow
-from muster_protocol.programs.conditions import (
-    is_partial,
-    outage_words,
-    program_condition,
-    serves,
-)
+from muster_protocol.programs.conditions import is_partial, outage_words, program_condition, serves
 from muster_protocol.programs.ingress import is_ingress
 from muster_protocol.programs.reasons import Code, code_of
 from muster_protocol.scheduler.progress_notes import reworded

@@ -33,11 +33,7 @@ from muster_protocol.control.programs import (
 from muster_protocol.control.routes import RouteRow
 from muster_protocol.control.visibility import PROGRAM_PROBLEMS
 from muster_protocol.health.signs import format_value
-from muster_protocol.programs.conditions import (
-    Down,
-    Impaired,
-    serves,
-)
+from muster_protocol.programs.conditions import Down, Impaired, serves
 from muster_protocol.programs.images import containers
 from muster_protocol.programs.options import option_of
 from muster_protocol.programs.records import Container, Program

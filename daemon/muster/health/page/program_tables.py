@@ -12,10 +12,7 @@ from muster.health.page.markup import Html, join, tag
 from muster.health.page.outages import outages
 from muster.health.page.widgets import NO_LEADER, dim, marked, program_link, records, section
 from muster_protocol.control.programs import InstanceRow, ProgramRow
-from muster_protocol.programs.conditions import (
-    Down,
-    serves,
-)
+from muster_protocol.programs.conditions import Down, serves
 from muster_protocol.programs.records import Container
 from muster_protocol.programs.workloads import (
     Address,

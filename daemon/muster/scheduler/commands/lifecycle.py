@@ -9,9 +9,7 @@ from muster.control.cli import render
 from muster.control.cli.context import Command, Exit
 from muster_protocol.control.bases import DoneResult
 from muster_protocol.errors import UsageError
-from muster_protocol.programs.workloads import (
-    is_agent,
-)
+from muster_protocol.programs.workloads import is_agent
 
 if TYPE_CHECKING:
     import argparse

@@ -10,9 +10,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from muster.control.cli.render import VALUE_SHOWN, Block, Styled, Table, age
-from muster_protocol.programs.conditions import (
-    Impaired,
-)
+from muster_protocol.programs.conditions import Impaired
 from muster_protocol.programs.reasons import LOADS, cause_of, code_of
 from muster_protocol.programs.records import Container, Task
 from muster_protocol.programs.workloads import (

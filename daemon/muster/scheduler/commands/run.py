@@ -12,9 +12,7 @@ from muster.scheduler.commands import program_views as views
 from muster.scheduler.commands.declaring import add_options, declared, from_table, warn_of_zone
 from muster_protocol.errors import MusterError, UsageError
 from muster_protocol.programs.options import RUN_OPTIONS, option_of
-from muster_protocol.programs.workloads import (
-    is_agent,
-)
+from muster_protocol.programs.workloads import is_agent
 
 if TYPE_CHECKING:
     import argparse

@@ -25,9 +25,7 @@ from muster.scheduler.commands.progress import (
 )
 from muster.scheduler.commands.waiting import NotDone, Progress, Stall
 from muster_protocol.programs.rollouts import UP_S
-from muster_protocol.programs.workloads import (
-    is_agent,
-)
+from muster_protocol.programs.workloads import is_agent
 from muster_protocol.scheduler.gpus import needs_more_gpus
 from muster_protocol.scheduler.progress_notes import step_of
 

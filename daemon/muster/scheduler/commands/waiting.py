@@ -26,9 +26,7 @@ from muster.scheduler.commands.progress import Activity, Reporter, activities, a
 from muster_protocol.control.bases import DoneResult
 from muster_protocol.errors import LocalError
 from muster_protocol.programs.reasons import FAILED_BUILDS, Code, code_of
-from muster_protocol.programs.workloads import (
-    is_group,
-)
+from muster_protocol.programs.workloads import is_group
 from muster_protocol.scheduler.progress_notes import step_of
 from muster_protocol.units import short_duration
 

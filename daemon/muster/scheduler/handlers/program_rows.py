@@ -24,11 +24,7 @@ from muster_protocol.control.programs import (
 )
 from muster_protocol.errors import Refused
 from muster_protocol.programs.agent_names import SHARDS, shard_of
-from muster_protocol.programs.conditions import (
-    Down,
-    health_note,
-    program_condition,
-)
+from muster_protocol.programs.conditions import Down, health_note, program_condition
 from muster_protocol.programs.exchange import InstanceState, Phase
 from muster_protocol.programs.reasons import (
     LOADS,

@@ -28,9 +28,7 @@ from muster.worker.instances import CannotStart, not_allowed
 from muster_protocol.programs import artifacts, crontab
 from muster_protocol.programs.exchange import CheckProgram, RunInstance
 from muster_protocol.programs.records import Task
-from muster_protocol.programs.workloads import (
-    is_host_process,
-)
+from muster_protocol.programs.workloads import is_host_process
 
 INHERITED_VARIABLES: Final = ("PATH", "LANG", "TZ", "MUSTER_SOCKET")
 """The worker's own variables that programs get. The others are about the worker."""

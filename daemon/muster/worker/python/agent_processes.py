@@ -29,10 +29,7 @@ from muster.agents.process import last_step
 from muster.base.world import Clock
 from muster.entry_points import AGENT_PROCESS
 from muster.runtime.lines import Frames
-from muster.worker.host.host_command import (
-    Commands,
-    token_variables,
-)
+from muster.worker.host.host_command import Commands, token_variables
 from muster.worker.host.processes import Processes
 from muster.worker.instances import CannotStart
 from muster.worker.output.logs import InstanceLog

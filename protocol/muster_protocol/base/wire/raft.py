@@ -8,7 +8,7 @@ carries its sender's term, and a reply from another term is ignored (deviations 
 
 from __future__ import annotations
 
-from typing import Annotated, Final, Literal
+from typing import Annotated, Literal
 
 import msgspec
 
@@ -231,12 +231,10 @@ class Mark(msgspec.Struct, frozen=True, array_like=True, tag=13):
 
 class Awaiting(msgspec.Struct, frozen=True, array_like=True, tag=14):
     """To any node with a seat: while you lead, notify me of each commit at once, or no longer do
-    so. Not part of Raft; see `store.raft.commit_news`. Since minor version `AWAITING_MINOR`."""
+    so. Not part of Raft; see `store.raft.commit_news`. It needs `features.COMMIT_NEWS`."""
 
     is_awaiting: bool
 
-
-AWAITING_MINOR: Final = 4
 
 RaftFrame = (
     Append

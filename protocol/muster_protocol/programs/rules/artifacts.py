@@ -8,9 +8,7 @@ from collections.abc import Sequence
 from muster_protocol.programs.artifacts import ARTIFACTS_MAX, variable_of
 from muster_protocol.programs.records import Task
 from muster_protocol.programs.rules.broken import broken_if, first_broken, first_reason, repeated
-from muster_protocol.programs.workloads import (
-    has_own_process,
-)
+from muster_protocol.programs.workloads import has_own_process
 
 
 def why_no_artifacts(task: Task) -> str:

@@ -15,11 +15,7 @@ from muster_protocol.programs.rules.storage import why_no_storage
 from muster_protocol.programs.rules.tasks import why_no_task
 from muster_protocol.programs.schedule import why_no_step
 from muster_protocol.programs.targets import why_no_targets
-from muster_protocol.programs.workloads import (
-    has_own_process,
-    is_group,
-    is_host_process,
-)
+from muster_protocol.programs.workloads import has_own_process, is_group, is_host_process
 
 DECLARATION_BYTES_MAX: Final = 64 * 1024
 """The size of a declaration with its secret files. A host gets those of all its instances in one
