@@ -20,7 +20,7 @@ from muster.worker.drivers import Drivers
 from muster.worker.health import RunCommand, try_once
 from muster.worker.host.addresses import Addresses
 from muster_protocol.programs.exchange import CheckProgram, Fit
-from muster_protocol.programs.reasons import Code, Reason, with_text
+from muster_protocol.programs.reasons import Code, Plain, Reason, with_text
 from muster_protocol.programs.records import Task
 from muster_protocol.programs.wording import say
 from muster_protocol.units import mib
@@ -87,7 +87,7 @@ class Admission(msgspec.Struct, eq=False, kw_only=True):
             refusal, runs = await self._evaluate(replace(check, task=member, alike_since=0))
             reason = reason or refusal
             runs_unit = runs_unit or runs
-        reason = reason or self._why_not_here(task)
+        reason = reason or Plain(self._why_not_here(task))
         if task.data:  # also if the program cannot run here: it may have run here before
             why_no_data = await self.inspect_volume(check)
             reason = reason or why_no_data
@@ -98,7 +98,7 @@ class Admission(msgspec.Struct, eq=False, kw_only=True):
             # A wrong check would restart a service that works.
             failed = await try_once(task.health, self.clock, run_command)
             which = f"{task.unit} runs, but its health check" if runs_unit else "the new check"
-            reason = f"{which} fails: {failed}" if failed else ""
+            reason = Plain(f"{which} fails: {failed}" if failed else "")
         return reason, runs_unit
 
     def _why_not_here(self, task: Task) -> str:

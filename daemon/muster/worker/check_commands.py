@@ -14,7 +14,7 @@ from muster.worker.host.host_command import Commands
 from muster.worker.host.processes import Processes
 from muster.worker.instances import CannotStart, CommandTimedOut
 from muster_protocol.programs.exchange import CheckProgram
-from muster_protocol.programs.reasons import Code, Reason
+from muster_protocol.programs.reasons import Code, Plain, Reason
 from muster_protocol.programs.wording import say
 
 CHECK_TIMEOUT_S: Final = 5.0
@@ -68,14 +68,14 @@ class CheckCommands(msgspec.Struct, eq=False):
         try:
             code, output = await self.run(check, argv, CHECK_TIMEOUT_S)
         except CommandTimedOut as error:
-            return if_slow or str(error)
+            return if_slow or Plain(str(error))
         except CannotStart as error:
-            return str(error)
+            return Plain(str(error))
         if not code:
             return ""
         # Such as "env: cannot change directory to '/srv/web'". An older `env` prints its path.
         output = output.partition("\n")[0].removeprefix(f"{ENV}: ").removeprefix("env: ")
-        return output or f"{argv[0]} ended with exit code {code}"
+        return Plain(output or f"{argv[0]} ended with exit code {code}")
 
     async def run(
         self, check: CheckProgram, argv: Sequence[str], timeout_s: float

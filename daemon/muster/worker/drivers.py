@@ -48,7 +48,7 @@ from muster.worker.systemd.units import runs_unasked, start_unit, why_not_unit, 
 from muster_protocol.errors import LocalError, UsageError
 from muster_protocol.programs import ingress, workloads
 from muster_protocol.programs.exchange import CheckProgram, Described, HealthChecked, Killed
-from muster_protocol.programs.reasons import Reason
+from muster_protocol.programs.reasons import Plain, Reason
 from muster_protocol.programs.records import Container, Task
 
 W_co = TypeVar("W_co", bound=workloads.Workload, covariant=True)
@@ -105,7 +105,7 @@ class Drivers(msgspec.Struct, eq=False, kw_only=True):
                 ):
                     return await self.of(instance.run.task).run(instance, log)
         except CannotStart as error:
-            return ExitStatus(NOT_STARTED, str(error))
+            return ExitStatus(NOT_STARTED, Plain(str(error)))
 
     async def why_unprepared(self, check: CheckProgram) -> Reason:
         """Why this host lacks the blobs or the packages of a task. The lock may be a blob."""
@@ -165,10 +165,10 @@ class IngressDriver(CommandDriver):
             command = self.host.commands.make(check.name, check.task, check.task.command)
             settings = ingress.settings_of(check.task)
         except (CannotStart, UsageError) as error:
-            return str(error)
+            return Plain(str(error))
         runs_here = self.host.is_running(check.name)
         why_not = partial(why_no_ingress, command, settings, runs_here=runs_here)
-        return await trio.to_thread.run_sync(why_not, abandon_on_cancel=True)
+        return Plain(await trio.to_thread.run_sync(why_not, abandon_on_cancel=True))
 
     def _completed(self, command: ProcessSpec, instance: OrderedInstance) -> ProcessSpec:
         return with_variables(ingress_command(command), instance)
@@ -184,9 +184,9 @@ class UnitDriver(WorkloadDriver[workloads.Unit]):
             reason = why_not_unit(unit, self.host.section().units)
             if volume and not reason:
                 reason = why_not_volume(unit, volume)
-            return reason, runs_unasked(unit)
+            return Plain(reason), runs_unasked(unit)
         except LocalError as error:
-            return str(error), False
+            return Plain(str(error)), False
 
     async def run(self, instance: OrderedInstance, log: InstanceLog) -> ExitStatus:
         host = self.host

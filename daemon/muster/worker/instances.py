@@ -16,7 +16,7 @@ from muster.base.process_tree import Source
 from muster.volumes.freeze import thaw
 from muster_protocol.errors import LocalError
 from muster_protocol.programs.exchange import HealthChecked, Killed, NewCheck, RunInstance
-from muster_protocol.programs.reasons import Reason
+from muster_protocol.programs.reasons import Plain, Reason
 
 NOT_STARTED: Final = 127
 """The exit code of an instance that could not be started, as from a shell. An instance without an
@@ -25,7 +25,7 @@ exit code would count as one whose host died, which is no failure of the program
 PAYLOAD: Final = "libpod-payload-*"
 """The control group of a container itself."""
 
-STOPPED_EARLY: Final = "it had to stop before it started"
+STOPPED_EARLY: Final = Plain("it had to stop before it started")
 
 
 class ExitStatus(msgspec.Struct, frozen=True):

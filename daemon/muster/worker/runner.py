@@ -25,7 +25,7 @@ from muster.worker.instances import CannotStart, ExitStatus, OrderedInstance, Ru
 from muster.worker.output.logs import InstanceLog
 from muster.worker.python.agent_process import AgentInstance
 from muster_protocol.programs.exchange import HealthChecked
-from muster_protocol.programs.reasons import Reason
+from muster_protocol.programs.reasons import Plain
 
 LAST_OUTPUT_TIMEOUT_S: Final = 1.0
 """How long the worker waits for the last output of an instance that has ended. Another process may
@@ -92,10 +92,10 @@ class Runner(msgspec.Struct, eq=False):
         run = instance.run
         instance.started(running)
 
-        def report_health(reason: Reason, may_go_on: bool) -> None:
+        def report_health(reason: str, may_go_on: bool) -> None:
             if not may_go_on:
-                log.note(str(reason))
-            instance.report(HealthChecked(run.epoch, reason, may_go_on))
+                log.note(reason)
+            instance.report(HealthChecked(run.epoch, Plain(reason), may_go_on))
 
         run_command = partial(self.run_beside, instance)
 
@@ -103,7 +103,7 @@ class Runner(msgspec.Struct, eq=False):
             await running.is_up.wait()
             report_health("", True)
             if isinstance(running, AgentInstance | Group):
-                report_health(running.problem, True)
+                instance.report(HealthChecked(run.epoch, running.problem, may_go_on=True))
 
         async def check() -> None:
             while True:  # once for each health check that it gets

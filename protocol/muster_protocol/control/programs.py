@@ -33,7 +33,7 @@ from muster_protocol.control.bases import (
 from muster_protocol.programs.agent_names import CalledName
 from muster_protocol.programs.conditions import Condition, judge, stops_calls
 from muster_protocol.programs.failover import FALLBACK_TEXTS, FailoverTime
-from muster_protocol.programs.reasons import Cause, Reason
+from muster_protocol.programs.reasons import Cause, Plain, Reason
 from muster_protocol.programs.records import (
     NAME,
     NO_MARK,
@@ -532,7 +532,7 @@ class MemberRow(Result, frozen=True, kw_only=True):
 
     @property
     def judged(self) -> Condition:
-        return judge(self.state, self.problem)
+        return judge(self.state, Plain(self.problem))
 
 
 class InstanceRow(Result, frozen=True, kw_only=True):
@@ -590,7 +590,7 @@ class InstanceRow(Result, frozen=True, kw_only=True):
     def judged(self) -> Condition:
         """Its condition, also if the daemon has sent none."""
         members = {each.name: each.judged for each in self.members if each.state != "done"}
-        problem = self.reason if self.state != "running" or stops_calls(self.reason) else ""
+        problem: Reason = self.reason if self.state != "running" or stops_calls(self.reason) else ""
         return self.condition or judge(self.state, problem, members=members)
 
     @property

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Self
 
 import msgspec
 
-from muster_protocol.programs.reasons import LOADS, Cause, Code, Reason, cause_of, code_of
+from muster_protocol.programs.reasons import LOADS, Cause, Code, Plain, Reason, cause_of, code_of
 from muster_protocol.programs.released_reasons import received
 from muster_protocol.programs.wording import say
 from muster_protocol.programs.workloads import is_agent, is_group
@@ -97,7 +97,7 @@ def condition_of(program: Program | None, state: InstanceState | None) -> Condit
     if state.phase == "starting":
         return judge(state.phase, problem, state.age_s)
     if state.phase != "running":
-        return judge(state.phase, "it is stopping", state.down_s)
+        return judge(state.phase, Plain("it is stopping"), state.down_s)
     for_s = state.age_s - state.start_s
     if problem and program is not None:
         if is_agent(program.task) and not stops_calls(problem):
@@ -114,7 +114,7 @@ def condition_of(program: Program | None, state: InstanceState | None) -> Condit
 
 
 def member_condition(member: MemberState) -> Condition:
-    return judge("stopping" if member.is_outdated else member.phase, member.problem)
+    return judge("stopping" if member.is_outdated else member.phase, Plain(member.problem))
 
 
 def program_condition(program: Program, instances: Sequence[Condition]) -> Condition:
@@ -122,7 +122,7 @@ def program_condition(program: Program, instances: Sequence[Condition]) -> Condi
     idle = [each for each in instances if not serves(each)]
     if program.keyed and 0 < len(idle) < len(instances):
         return Impaired.of(idle[0].reason, idle[0].for_s, is_partial=True)
-    return max(instances, key=_rank, default=Down.of("no host runs it"))
+    return max(instances, key=_rank, default=Down.of(Plain("no host runs it")))
 
 
 def _rank(condition: Condition) -> tuple[float, ...]:

@@ -2,6 +2,8 @@
 
 A `Reason` is either tagged with a `Code`, or a plain text that is only shown. The output of a
 user's program is always plain, whatever it says. The empty text means that there is no reason.
+Other strings are no reasons for mypy, so it refuses `str(reason)` and `f"{host}: {reason}"`, which
+drop the code. Use `with_text` or `prefixed` there, and `Plain` for a text that has no code.
 
 A message or a record has the text in the field that earlier releases read, and the `Cause` beside
 it. Its property `reason` joins the two again (`released_reasons`).
@@ -13,7 +15,7 @@ A leader that does not know the code of a host's reply takes that reply for a re
 from __future__ import annotations
 
 import enum
-from typing import Final
+from typing import TYPE_CHECKING, Final, Literal, NewType
 
 import msgspec
 
@@ -111,7 +113,13 @@ class Tagged(msgspec.Struct, frozen=True):
         return self.text
 
 
-Reason = Tagged | str
+Plain = NewType("Plain", str)
+"""A text that has never had a code."""
+
+if TYPE_CHECKING:
+    Reason = Tagged | Plain | Literal[""]
+else:
+    Reason = Tagged | str  # msgspec takes only one type of string in a union
 
 
 class TaggedError(LocalError):
@@ -124,7 +132,7 @@ class TaggedError(LocalError):
 
 def reason_of(error: BaseException) -> Reason:
     """The message of an error, with its code if it has one."""
-    return error.reason if isinstance(error, TaggedError) else str(error)
+    return error.reason if isinstance(error, TaggedError) else Plain(str(error))
 
 
 def code_of(reason: Reason) -> Code:
@@ -146,7 +154,7 @@ def detail_of(reason: Reason) -> str:
 
 def with_text(reason: Reason, text: str) -> Reason:
     """The same reason in other words."""
-    return Tagged(reason.cause, text) if isinstance(reason, Tagged) else text
+    return Tagged(reason.cause, text) if isinstance(reason, Tagged) else Plain(text)
 
 
 def prefixed(prefix: str, reason: Reason) -> Reason:

@@ -11,7 +11,7 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from muster_protocol.programs.reasons import Cause, Code, Reason, Tagged
+from muster_protocol.programs.reasons import Cause, Code, Plain, Reason, Tagged
 
 _COPYING: Final = r"its data go there first(: (?P<detail>[\d.,]+ \w+))?.*"
 
@@ -92,8 +92,8 @@ def received(text: str, cause: Cause | None, patterns: Mapping[str, Code]) -> Re
     if not text:
         return ""
     if cause is not None:
-        return text if cause.code == Code.OTHER else Tagged(cause, text)
+        return Plain(text) if cause.code == Code.OTHER else Tagged(cause, text)
     for pattern, code in patterns.items():
         if match := re.fullmatch(pattern, text, re.DOTALL):
             return Tagged(Cause(code.value, **match.groupdict("")), text)
-    return text
+    return Plain(text)

@@ -12,7 +12,7 @@ from typing import ClassVar, Final
 
 from msgspec.structs import replace
 
-from muster_protocol.programs.reasons import Code, Reason, code_of, prefixed
+from muster_protocol.programs.reasons import Code, Plain, Reason, code_of, prefixed
 from muster_protocol.programs.records import Allocation, Program
 from muster_protocol.programs.rollouts import has_good_data
 from muster_protocol.programs.wording import say
@@ -97,7 +97,9 @@ class SystemdUnits(Constraint):
         if others := decision.hosts.strays(self._name, self._program):
             decision.duplicates[instance] = sorted([decision.hosts.name(allocation.node), *others])
             units = " or ".join(self._program.task.units)
-            decision.notes[instance] = f"{units} also runs on {', '.join(others)}: stop it there"
+            decision.notes[instance] = Plain(
+                f"{units} also runs on {', '.join(others)}: stop it there"
+            )
 
 
 class FollowingAddress(Constraint):
@@ -139,13 +141,15 @@ class SharedAddress(Constraint):
         for other, node in self._running_others():
             if node == allocation.node:
                 note = f"{other} has the same address, so both run on one host"
-                decision.notes.setdefault(instance, note)
+                decision.notes.setdefault(instance, Plain(note))
             else:
                 decision.duplicates[instance] = sorted(
                     map(decision.hosts.name, (node, allocation.node))
                 )
                 where = f"{decision.hosts.name(node)}, with {other}"
-                decision.notes[instance] = f"its address is also on {where}: muster restart {other}"
+                decision.notes[instance] = Plain(
+                    f"its address is also on {where}: muster restart {other}"
+                )
 
     def _running_others(self) -> Iterator[tuple[str, str]]:
         """The other programs that run with this address, each with its node."""
@@ -281,7 +285,7 @@ class KeptSnapshot(Volume):
         ]
         note = "no other host can keep a snapshot for the rollback"
         note += f" ({reasons(named)})" if named else ""
-        decision.notes[instance] = summary(note, named)
+        decision.notes[instance] = summary(Plain(note), named)
         decision.without_keeper[instance] = None
 
 

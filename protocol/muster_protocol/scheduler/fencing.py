@@ -25,7 +25,7 @@ from typing import Final
 import msgspec
 
 from muster_protocol.programs.failover import FAST_TIMEOUT_S
-from muster_protocol.programs.reasons import Code, Reason
+from muster_protocol.programs.reasons import Code, Plain, Reason
 from muster_protocol.programs.records import Allocation, Fence, Program, StoredRecord
 from muster_protocol.programs.wording import say
 from muster_protocol.store.leases import EXPIRY_TIMEOUT_S
@@ -104,7 +104,7 @@ class Fencing(msgspec.Struct, eq=False):
         last = self._last(allocation)
         if last is None:
             return say(Code.FENCING, host=name)
-        return f"{name} is unresponsive, and could not be fenced: {last.why}"
+        return Plain(f"{name} is unresponsive, and could not be fenced: {last.why}")
 
     def _last(self, allocation: Allocation) -> Fence | None:
         """The newest attempt to fence this session."""

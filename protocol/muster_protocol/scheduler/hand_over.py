@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 import msgspec
 
 from muster_protocol.programs.exchange import DataOrder, HostData, SentReplica
-from muster_protocol.programs.reasons import Reason, prefixed
+from muster_protocol.programs.reasons import Plain, Reason, prefixed
 from muster_protocol.programs.records import LIVE
 from muster_protocol.scheduler.placement import Choice, copying
 from muster_protocol.types import NodeId
@@ -75,5 +75,5 @@ def progress(report: HostData | None, target: Choice) -> Reason:
     replicas = report.replicas if report is not None else ()
     sent = next((each for each in replicas if each.node == target.node), SentReplica(target.node))
     if sent.why_not:
-        return f"its volume cannot move to {target.name}: {sent.why_not}"
+        return Plain(f"its volume cannot move to {target.name}: {sent.why_not}")
     return prefixed(f"it moves to {target.name}", copying(target.name, sent.missing_bytes))

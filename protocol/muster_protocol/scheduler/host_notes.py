@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping
 
 from muster_protocol.programs.artifacts import needs_preparation
 from muster_protocol.programs.loading import INSTALLING
-from muster_protocol.programs.reasons import FAILED_BUILDS, Code, Reason, code_of, with_text
+from muster_protocol.programs.reasons import FAILED_BUILDS, Code, Plain, Reason, code_of, with_text
 from muster_protocol.programs.records import Program
 from muster_protocol.programs.wording import say
 from muster_protocol.scheduler.hosts import Hosts
@@ -71,7 +71,9 @@ def no_spare_notes(
         if choices and all(choice.why_not for choice in choices):
             note = say(Code.NO_SPARE, hosts=reasons(choices))
             is_building = any(code_of(each.why_not) is Code.BUILDING for each in choices)
-            notes |= dict.fromkeys(held, note.text if is_building else note)  # no warning yet
+            notes |= dict.fromkeys(
+                held, Plain(note.text) if is_building else note
+            )  # no warning yet
     return notes
 
 
@@ -82,7 +84,7 @@ def _why_unbuilt(worker: ReportedWorker, name: str, program: Program) -> Reason:
         return ""
     if code_of(fit.reason) is Code.BUILDING:
         return with_text(fit.reason, "preparing its files" if program.task.blobs else INSTALLING)
-    return fit.why_not if fit.only_build or code_of(fit.reason) in FAILED_BUILDS else ""
+    return Plain(fit.why_not if fit.only_build or code_of(fit.reason) in FAILED_BUILDS else "")
 
 
 def pulling_hosts(

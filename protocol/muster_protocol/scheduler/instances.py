@@ -21,7 +21,7 @@ import msgspec
 
 from muster_protocol.backoff import ExponentialBackoff
 from muster_protocol.programs.agent_names import SHARDS
-from muster_protocol.programs.reasons import Code, Reason, code_of
+from muster_protocol.programs.reasons import Code, Plain, Reason, code_of
 from muster_protocol.programs.records import Allocation, InstanceEnd, Program, Task
 from muster_protocol.programs.wording import say
 from muster_protocol.programs.workloads import is_address
@@ -69,7 +69,7 @@ def why_not_now(
     if allocation.version != program.version or allocation.ended is None:
         return ""  # this version has not run yet
     if is_over(program, allocation):
-        return "it has ended"
+        return Plain("it has ended")
     if allocation.has_given_up:
         return say(Code.GAVE_UP, failures=allocation.failures)
     if allocation.ended.was_interrupted:  # a move or a failover: the backoff came before that run

@@ -10,7 +10,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from muster_protocol.programs.reasons import Code, code_of
+from muster_protocol.programs.reasons import Code, Plain, code_of
 from muster_protocol.programs.records import Allocation, Program, StoredRecord
 from muster_protocol.scheduler import rollout
 from muster_protocol.scheduler.decision import Decision, HostSearch
@@ -43,7 +43,7 @@ class AgentService(Service):
         decision.check(instance[0])
         if not self._has_stalled(decision, instance[0], allocation):
             return True
-        decision.notes[instance] = rollout.KEEPS_EARLIER.format("the first new instance")
+        decision.notes[instance] = Plain(rollout.KEEPS_EARLIER.format("the first new instance"))
         decision.refused[instance] = None
         return False
 

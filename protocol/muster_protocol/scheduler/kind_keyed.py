@@ -12,7 +12,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from muster_protocol.programs.reasons import Code, Reason, code_of
+from muster_protocol.programs.reasons import Code, Plain, Reason, code_of
 from muster_protocol.programs.records import Allocation, InstanceEnd, Program
 from muster_protocol.scheduler import instances
 from muster_protocol.scheduler.decision import Decision, HostSearch
@@ -60,7 +60,7 @@ class KeyedClass(AgentService):
         name, slot = instance
         if slot == CANARY or not self._awaits_canary(decision, name):
             return True
-        decision.notes[instance] = KEEPS_EARLIER.format("the first shard")
+        decision.notes[instance] = Plain(KEEPS_EARLIER.format("the first shard"))
         return False
 
     def _awaits_canary(self, decision: Decision, name: str) -> bool:

@@ -18,7 +18,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from muster_protocol.programs.reasons import Code, Reason
+from muster_protocol.programs.reasons import Code, Plain, Reason
 from muster_protocol.programs.records import Allocation, InstanceEnd, Program
 from muster_protocol.programs.schedule import Due, ReportedMisses, run_due, why_never
 from muster_protocol.programs.wording import say
@@ -44,7 +44,7 @@ class ScheduledJob(Job):
         if run_due(program, allocation, wall, boot) is not None:
             return ""
         reason = why_never(program.cron, program.zone) if program.cron else ""
-        return reason or say(Code.NOT_DUE)
+        return Plain(reason) or say(Code.NOT_DUE)
 
     def assigned(
         self, allocation: Allocation, session: str, node: NodeId, wall: float, boot: str = ""

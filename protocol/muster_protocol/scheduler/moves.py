@@ -19,7 +19,7 @@ from typing import Final
 import msgspec
 
 from muster_protocol.programs.exchange import EXPIRY_TIMEOUT_S, InstanceState, Phase
-from muster_protocol.programs.reasons import LOADS, Code, Reason, code_of
+from muster_protocol.programs.reasons import LOADS, Code, Plain, Reason, code_of
 from muster_protocol.programs.records import MOVES, Allocation, Program, StoredRecord
 from muster_protocol.programs.wording import say
 from muster_protocol.programs.workloads import is_address
@@ -111,7 +111,9 @@ class MoveTracker:
             if not is_wanted or instance not in stored.allocations:
                 del self.under_way[instance]
                 node = hosts.name(move.node)
-                signals.append(_signal("stayed", instance, node, why="somebody has stopped it"))
+                signals.append(
+                    _signal("stayed", instance, node, why=Plain("somebody has stopped it"))
+                )
         return tuple(signals)
 
     def cancel_overdue(
@@ -152,7 +154,7 @@ class MoveTracker:
         self, instance: InstanceKey, node: str, stored: StoredPrograms, hosts: Hosts
     ) -> Reason:
         if instance in stored.moves:
-            return self.reasons.pop(instance, say(Code.MOVED_BY_OPERATOR))
+            return Plain(self.reasons.pop(instance, "")) or say(Code.MOVED_BY_OPERATOR)
         if hosts.drains(node):
             drain = stored.drains.get(NodeId(node))
             return say(Code.HOST_UNWELL if drain and drain.record.until else Code.HOST_DRAINED)
@@ -160,7 +162,11 @@ class MoveTracker:
         if program.keyed and not hosts.why_not_here(instance[0], program, node):
             return say(Code.SPREAD)
         is_led = is_address(program.task)
-        return "its command does not succeed there any more" if is_led else say(Code.HOST_EXCLUDED)
+        return (
+            Plain("its command does not succeed there any more")
+            if is_led
+            else say(Code.HOST_EXCLUDED)
+        )
 
 
 def is_preparing(note: Reason) -> bool:
@@ -187,7 +193,7 @@ def _settled(
 ) -> ClusterSignal:
     node = allocation.node
     if node == move.node:
-        return _signal("stayed", instance, hosts.name(node), why="it started there again")
+        return _signal("stayed", instance, hosts.name(node), why=Plain("it started there again"))
     previous = hosts.name(move.node)
     took_s = now - move.began
     # A lost host was unresponsive before the move began.

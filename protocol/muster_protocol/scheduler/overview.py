@@ -17,7 +17,7 @@ from muster_protocol.programs.exchange import FinalStep, Gpu, HostData, Instance
 from muster_protocol.programs.failover import FailoverTime
 from muster_protocol.programs.images import HostImage, ImageLookup
 from muster_protocol.programs.ingress import IngressReport
-from muster_protocol.programs.reasons import Cause, Code, Reason, cause_of
+from muster_protocol.programs.reasons import Cause, Code, Plain, Reason, cause_of
 from muster_protocol.programs.records import (
     Allocation,
     Fence,
@@ -354,7 +354,7 @@ def instances_of(
         if name not in stored.programs and not allocation.session:
             continue  # it is removed (`Fencing.retained`)
         state = states.get((allocation.session, revision))
-        note = notes.get((name, slot)) or _slow_stop(stored, name, state)
+        note = notes.get((name, slot)) or Plain(_slow_stop(stored, name, state))
         views.append(
             InstanceView(
                 name=name,

@@ -34,6 +34,7 @@ from muster_protocol.programs.exchange import HostLoad
 from muster_protocol.programs.reasons import (
     LOADS,
     Code,
+    Plain,
     Reason,
     code_of,
     detail_of,
@@ -47,7 +48,7 @@ from muster_protocol.scheduler.port_usage import PortConflict
 from muster_protocol.types import NodeId
 
 SLOW_CHECK: Final = "that takes long on"
-NO_WORKER: Final = "no worker runs there"
+NO_WORKER: Final = Plain("no worker runs there")
 CAPABILITY_SCORE: Final = 0.1
 
 NAMED_MAX: Final = 3
@@ -112,7 +113,7 @@ def evaluate(
     choices = []
     for host, free_cpu, free_memory, near in zip(candidates, cpu, memory, nearness, strict=True):
         score = _score(_base_score(free_cpu, free_memory, near), host.instances, most)
-        reason = refusal(program, host) or _why_elsewhere(program, host, running, homes)
+        reason = refusal(program, host) or Plain(_why_elsewhere(program, host, running, homes))
         choices.append(
             Choice(host.node, host.name, reason, score, host.has_capacity, host.ports.is_possible)
         )
@@ -196,9 +197,9 @@ def excluded(program: Program, host: CandidateHost) -> Reason:
     """Why an operator does not want this program on this host, or has not equipped the host for it;
     "" if there is no reason."""
     if host.is_drained:
-        return "the host is drained"
+        return Plain("the host is drained")
     if reason := mismatch(program, host.name, host.labels):
-        return reason
+        return Plain(reason)
     return why_too_few(needed=program.task.gpus, installed=host.gpus) if program.task.needs else ""
 
 
@@ -209,7 +210,7 @@ def refusal(program: Program, host: CandidateHost) -> Reason:
     if reason := excluded(program, host):
         return reason
     if host.siblings and not (program.everywhere or program.keyed):
-        return "an instance runs there already"
+        return Plain("an instance runs there already")
     return say(Code.UNCHECKED) if host.fit is None else host.fit or host.ports.why_not
 
 
@@ -301,7 +302,7 @@ def why_not_moved(
     reason = there[0].why_not if there else NO_WORKER
     if code_of(reason) is Code.NO_REPLICA:  # the next decision orders one
         return prefixed(f"it moves to {target}", copying(target))
-    note = summary(f"it cannot move to {target}: {reason}", there)
+    note = summary(Plain(f"it cannot move to {target}: {reason}"), there)
     return under_way(program, allocation, there) or note
 
 

@@ -21,7 +21,7 @@ from muster_protocol.base import features
 from muster_protocol.programs.addresses import address_conflicts
 from muster_protocol.programs.exchange import InstanceState, Phase
 from muster_protocol.programs.host_ports import claimed_ports
-from muster_protocol.programs.reasons import Code, Reason, code_of
+from muster_protocol.programs.reasons import Code, Plain, Reason, code_of
 from muster_protocol.programs.records import SAVED_BY_AGENTS, Allocation, InstanceEnd, StoredRecord
 from muster_protocol.programs.wording import say
 from muster_protocol.scheduler import instances, placement, rollout
@@ -98,7 +98,7 @@ class Plan:
         for name in decision.rollouts:
             for instance in rollout.stand_ins(decision, name, self._kinds[name].program):
                 del decision.leaving[instance]
-                decision.notes[instance] = rollout.KEEPS_EARLIER.format("the new one")
+                decision.notes[instance] = Plain(rollout.KEEPS_EARLIER.format("the new one"))
 
     def _reconcile_free(self, instance: InstanceKey) -> None:
         """Start an instance that should run, unless a worker holds it."""
@@ -288,7 +288,7 @@ class Plan:
             return ""
         if self._stored.may_resume:
             return say(Code.FORMER_CLUSTER)
-        return "all programs are on hold, until `muster resume`"
+        return Plain("all programs are on hold, until `muster resume`")
 
     def _start(
         self,
@@ -388,7 +388,7 @@ class Plan:
     ) -> bool:
         """Whether an instance stays, because its host has not copied its volume for a new engine.
         Another host would have to copy all of it while the program is down."""
-        reason = next((each.why_not for each in choices if each.node == allocation.node), "")
+        reason: Reason = next((c.why_not for c in choices if c.node == allocation.node), "")
         if code_of(reason) not in (Code.CONVERTING, Code.CANNOT_CONVERT):
             return False
         self._decision.notes[instance] = reason

@@ -13,7 +13,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from muster_protocol.programs.exchange import DataOrder, HostData, Phase, SentReplica
-from muster_protocol.programs.reasons import Code, Reason, cause_of, code_of
+from muster_protocol.programs.reasons import Code, Plain, Reason, cause_of, code_of
 from muster_protocol.programs.records import (
     DATA,
     LIVE,
@@ -49,7 +49,7 @@ from muster_protocol.volumes.start_rules import SEEN_INTERVAL_S, DataChoice, Kno
 CHOOSE_INTERVAL_S: Final = 2.0
 """How often the leader checks whether other hosts should get the replicas of a program."""
 
-ON_TRIAL: Final = "its new version stays on its host until the verdict"
+ON_TRIAL: Final = Plain("its new version stays on its host until the verdict")
 OLDER: Final = "its muster-worker is older: restart it"
 UNVERIFIED: Final = "its data were not verified, because one of the hosts has an older release"
 EDITED: Final = "its volume was edited while it was stopped"
@@ -315,7 +315,9 @@ class Replicas:
         choice = choose(program.data, allocation, known)
         is_open = program.data.use_wall > (allocation.origin.use_wall if allocation.origin else 0.0)
         if is_open and (chosen := self._refusing(name, program, found, program.data.use)):
-            return DataChoice(why_not=summary(f"{reasons(chosen)}; {choice.why_not}", chosen))
+            return DataChoice(
+                why_not=summary(Plain(f"{reasons(chosen)}; {choice.why_not}"), chosen)
+            )
         return choice
 
     def _refusing(
@@ -334,9 +336,9 @@ class Replicas:
         refusing = self._refusing(name, program, checked)
         if not refusing:
             reason = f"no host has files in {where}: correct this, or choose a host"
-            return f"{reason}: muster data use {name} HOST"
+            return Plain(f"{reason}: muster data use {name} HOST")
         others = f"; no other host has files in {where}" if checked else ""
-        return summary(reasons(refusing) + others, refusing)
+        return summary(Plain(reasons(refusing) + others), refusing)
 
     def start_fields(
         self, name: str, program: Program, allocation: Allocation, node: NodeId
@@ -387,11 +389,11 @@ class Replicas:
         if order is None and not reason:
             if target.node in data.nodes:
                 return target.node, ""
-            reason = "no host has all that it wrote: start it first"
+            reason = Plain("no host has all that it wrote: start it first")
         if order is not None and not reason and hosts.is_older(order.node):
-            reason = f"{hosts.name(order.node)} has its data, and {OLDER}"
+            reason = Plain(f"{hosts.name(order.node)} has its data, and {OLDER}")
         if reason or order is None or hosts.is_older(target.node):
-            note = summary(f"it cannot move to {target.name}: {reason or OLDER}", [target])
+            note = summary(Plain(f"it cannot move to {target.name}: {reason or OLDER}"), [target])
             return None, note if move else ""
         self.hand_overs[name] = order
         return None, progress(volumes.get(order.node), target)
@@ -460,9 +462,11 @@ class Replicas:
         else:
             choice = self.choose(instance[0], program, allocation)
             self.waits[instance[0]] = choice.why_not
-            reason = choice.why_not or "another host has newer data, or somebody has chosen others"
+            reason = choice.why_not or Plain(
+                "another host has newer data, or somebody has chosen others"
+            )
             if code_of(reason) in (Code.UNCHECKED, Code.PULLING, Code.LOAD_BLOCKED):
-                reason = str(reason)  # it quotes another host, and these do not get ready
+                reason = Plain(str(reason))  # it quotes another host, and these do not get ready
             lacks = {each.node: reason for each in choices if each.node not in choice.nodes}
         return [replace(each, why_not=each.why_not or lacks.get(each.node, "")) for each in choices]
 
@@ -490,7 +494,7 @@ class Replicas:
         lacks |= {node: copying(self._hosts.name(node)) for node in to}
         for each in self._report(allocation, instance[0]).replicas:
             if each.why_not or (each.mark.term == epoch and not each.is_verifying):
-                lacks[each.node] = each.why_not
+                lacks[each.node] = Plain(each.why_not)
             elif each.missing_bytes:
                 lacks[each.node] = copying(self._hosts.name(each.node), each.missing_bytes)
         return lacks | {NodeId(allocation.node): ""}
@@ -533,7 +537,9 @@ class Replicas:
             stored_newest = stored.data.get(name)
             receivers = self._receivers.get((name, "0"))
             runs = receivers is not None and receivers.epoch in self.orders
-            reason = receivers.refusals if receivers and runs else self.waits.get(name, "")
+            reason: Reason = (
+                Plain(receivers.refusals) if receivers and runs else self.waits.get(name, "")
+            )
             failures = self._failures.get(name, {})
             views[name] = DataView(
                 newest=stored_newest.record if stored_newest is not None else None,

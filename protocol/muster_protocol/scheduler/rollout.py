@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from muster_protocol.programs.conditions import Starting, condition_of, serves
 from muster_protocol.programs.exchange import InstanceState, MemberPhase
+from muster_protocol.programs.reasons import Plain
 from muster_protocol.programs.records import Allocation, Program, Task
 from muster_protocol.programs.workloads import is_agent
 from muster_protocol.scheduler.decision import Decision, HostSearch
@@ -43,7 +44,9 @@ def is_updated_in_place(
         for choice in search.choices(instance, allocation):
             if choice.node == allocation.node and is_refusal(choice.why_not):
                 decision.refused[instance] = None
-                decision.notes[instance] = f"it keeps its earlier health check: {choice.why_not}"
+                decision.notes[instance] = Plain(
+                    f"it keeps its earlier health check: {choice.why_not}"
+                )
     return True
 
 
@@ -62,7 +65,7 @@ def is_its_turn(
             continue
         if not _has_no_host(decision, search, other, program):
             which = decision.hosts.name(slot) if program.everywhere else f"instance {slot}"
-            decision.notes[instance] = KEEPS_EARLIER.format(which)
+            decision.notes[instance] = Plain(KEEPS_EARLIER.format(which))
             return False
     return True
 

@@ -33,6 +33,7 @@ from muster_protocol.programs.reasons import (
     LOADS,
     Cause,
     Code,
+    Plain,
     Reason,
     Tagged,
     code_of,
@@ -298,7 +299,7 @@ class _Trial:
                     ),
                     0.0,
                 )
-            elif reason := self._failed_member(instance) or self._why_late(instance):
+            elif reason := Plain(self._failed_member(instance)) or self._why_late(instance):
                 yield (
                     self._failure(instance, reason, decision.stored.allocations[instance].revision),
                     0.0,
@@ -361,7 +362,7 @@ class _Trial:
             return prefixed(reason, say(Code.UNHEALTHY, detail=state.problem))
         if code_of(state.problem_reason) in LOADS:
             return Tagged(Cause(Code.LOAD_FAILED.value), f"{reason}: {state.problem}")
-        return prefixed(reason, state.problem_reason) if state.problem else reason
+        return prefixed(reason, state.problem_reason) if state.problem else Plain(reason)
 
     def _why_refused(self, instance: InstanceKey) -> Reason:
         """Why the version itself is refused: by the host that runs the instance, or by all. Hosts
@@ -379,7 +380,7 @@ class _Trial:
         if refusing and len(refusing) == len(replies):
             return explained(say(Code.NO_HOST), list(refusing.values()))
         own = refusing.get(NodeId(allocation.node)) if allocation.session else None
-        return f"{own.name} cannot run it: {own.why_not}" if own is not None else ""
+        return Plain(f"{own.name} cannot run it: {own.why_not}" if own is not None else "")
 
     def _failure(self, instance: InstanceKey, reason: Reason, epoch: int = 0) -> Failure:
         allocation = self.decision.allocation(instance)
@@ -499,9 +500,9 @@ class _Trial:
 
 def _how_it_ended(ended: InstanceEnd) -> Reason:
     if ended.was_interrupted:
-        return "it has failed before"
+        return Plain("it has failed before")
     code = ended.code or 0
-    how = f"exit code {code}" if code >= 0 else f"signal {-code}"
+    how = f"it ended with exit code {code}" if code >= 0 else f"it ended with signal {-code}"
     if ended.why and code_of(ended.reason) is not Code.LOAD_CRASHED and code < 0:
         return ended.reason  # the worker has ended it, and says why
-    return prefixed(f"it ended with {how}", ended.reason) if ended.why else f"it ended with {how}"
+    return prefixed(how, ended.reason) if ended.why else Plain(how)

@@ -48,7 +48,7 @@ from msgspec.structs import replace
 
 from muster_protocol.programs.exchange import HostData
 from muster_protocol.programs.failover import EXTENDED_TIMEOUT_S
-from muster_protocol.programs.reasons import Code, Reason, code_of
+from muster_protocol.programs.reasons import Code, Plain, Reason, code_of
 from muster_protocol.programs.records import (
     LIVE,
     NO_MARK,
@@ -154,16 +154,16 @@ def choose(rules: DataRules, allocation: Allocation, known: KnownData) -> DataCh
         nodes = (NodeId(known.home),) if known.home in nodes else nodes
         if len(nodes) > 1:
             reason = f"its volume exists on {known.names(nodes)}: muster data use NAME HOST"
-            return DataChoice(why_not=reason)
+            return DataChoice(why_not=Plain(reason))
         nodes = nodes or tuple(found)
     if _is_restored(best, ended, known) and (reason := _why_unreported(known)):
-        return DataChoice(why_not=reason)
+        return DataChoice(why_not=Plain(reason))
     origin = _begin(best, nodes, ended, known)
     reason = _why_wait(rules, origin, known, nodes) if best < origin.before else ""
     if best < origin.before and not reason and _was_stopped(allocation, origin):
         where = known.label(origin.node)
         reason = f"it was stopped gracefully, but its final snapshot has not left {where}"
-    return DataChoice(why_not=reason) if reason else DataChoice(nodes, origin)
+    return DataChoice(why_not=Plain(reason)) if reason else DataChoice(nodes, origin)
 
 
 def _why_unreported(known: KnownData) -> str:
@@ -208,7 +208,7 @@ def _as_kept(gated: Origin, epoch: int, known: KnownData) -> DataChoice:
     """The data with which a gated start began. `epoch`: of that start. If these were no final
     snapshot, a later one of the same run may have replaced them since."""
     if gated.cluster != known.cluster and (reason := _why_unreported(known)):
-        return DataChoice(why_not=reason)
+        return DataChoice(why_not=Plain(reason))
     final = VolumeVersion(gated.base.term, LIVE)
     ranks = {
         node: data.rank

@@ -19,6 +19,7 @@ from muster.store.disaster_recovery import REVISIONS_SKIPPED
 from muster_protocol.agents.state import has_saved
 from muster_protocol.effects import Effect
 from muster_protocol.programs import exchange
+from muster_protocol.programs.reasons import Plain
 from muster_protocol.programs.records import FENCES, RESUME, SESSIONS, Fence, record_bytes
 from muster_protocol.scheduler.changes import PlannedChange
 from muster_protocol.scheduler.director import Director
@@ -398,7 +399,7 @@ class ProgramCluster(WorkerHosts):
                 longest_s = LONG_RUN_S if entry is not None and entry.record.waits else 10.0
                 self.heap.at(rng.uniform(0.1, longest_s), self._exit, host, machine, process, 0)
         elif rng.random() < self.failing:
-            hangs = exchange.HealthChecked(run.epoch, "no answer")
+            hangs = exchange.HealthChecked(run.epoch, Plain("no answer"))
             self.heap.at(rng.expovariate(0.1), self._deliver, host, machine, hangs)
 
     def _check_fenced(self, host: WorkerHost, process: HostProcess) -> None:

@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from muster_protocol.base import features
 from muster_protocol.effects import Effect
 from muster_protocol.programs import declare, exchange, rollouts
+from muster_protocol.programs.reasons import Plain
 from muster_protocol.programs.records import Health, Program
 from muster_protocol.store.commands import Command, StoreResult
 from muster_protocol.worker.machine import WorkerMachine
@@ -93,7 +94,7 @@ class RolloutsCluster(VolumesCluster):
     def _do(self, host: WorkerHost, machine: WorkerMachine, effect: Effect) -> None:
         if isinstance(effect, exchange.TryFit) and effect.check.task.command[2] == "refused":
             check = effect.check
-            fit = check.reply("no such image")
+            fit = check.reply(Plain("no such image"))
             self._report(host)
             self.heap.at(0.01, self._deliver, host, machine, fit)
             return

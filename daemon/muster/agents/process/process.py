@@ -38,7 +38,7 @@ from muster_protocol.base.wire.framing import encode
 from muster_protocol.errors import LocalError, first_of
 from muster_protocol.programs.agent_names import SHARDS, called_name, instance_of
 from muster_protocol.programs.pools import CONSUMER_MODULE
-from muster_protocol.programs.reasons import Code, Reason, cause_of, reason_of
+from muster_protocol.programs.reasons import Code, Plain, Reason, cause_of, reason_of
 from muster_protocol.programs.records import AgentCode
 from muster_protocol.programs.wording import say
 
@@ -227,7 +227,7 @@ class Process:
         except* (Exception, SystemExit) as group:  # noqa: BLE001 (the user's code)
             error = first_of(group)
             traceback.print_exception(error)
-            reason = f"{type(error).__name__}: {error}"
+            reason = Plain(f"{type(error).__name__}: {error}")
         self._starting.pop(start.epoch, None)
         self._agents.send(link.CloseAgent(start.agent, start.epoch))
         await self._agents.flush()  # the worker kills this process after its last agent
@@ -253,7 +253,8 @@ class Process:
         if self._steps is not None:
             self._steps.suspend_watchdog(is_suspended=is_loading)
 
-    def _running(self, epoch: int, problem: str) -> None:
+    def _running(self, epoch: int, text: str) -> None:
+        problem = Plain(text)
         self._reported[epoch] = problem  # it lasts from the previous run, without a gap
         self._nursery.start_soon(
             self._send, control.AgentRunning(epoch, problem, cause_of(problem))

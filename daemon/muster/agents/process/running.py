@@ -29,7 +29,7 @@ from muster_protocol.base.wire.framing import encode
 from muster_protocol.errors import RemoteError, UsageError
 from muster_protocol.limits import FRAME_BYTES_MAX
 from muster_protocol.programs.agent_names import holder_of, key_of
-from muster_protocol.programs.reasons import Code, Reason
+from muster_protocol.programs.reasons import Code, Plain, Reason
 from muster_protocol.programs.wording import say
 
 if TYPE_CHECKING:
@@ -146,8 +146,7 @@ class RunningAgents:
             for agent, action in self.ports.slots.stuck(self.ports.clock.now()).items()
         }
         return {
-            epoch: stuck.get(run.start.agent, "")
-            or run.problem
+            epoch: Plain(stuck.get(run.start.agent, "") or run.problem)
             or lost.get(run.start.agent.partition("/")[0], "")
             for epoch, run in self.runs.items()
         }

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from muster.control.cli.render import VALUE_SHOWN, Block, Styled, Table, age
 from muster_protocol.programs.conditions import Impaired
-from muster_protocol.programs.reasons import LOADS, cause_of, code_of
+from muster_protocol.programs.reasons import LOADS, Plain, cause_of, code_of
 from muster_protocol.programs.records import Container, Task
 from muster_protocol.programs.workloads import (
     Address,
@@ -183,7 +183,7 @@ def _as_one(row: ProgramRow) -> InstanceRow:
     )
     note = "; ".join(filter(None, notes))
     merged = replace(row.copies[0], state=row.state, node=where, age_s=age_s, ended=None)
-    return replace(merged, note=note, cause=cause_of(note))
+    return replace(merged, note=note, cause=cause_of(Plain(note)))
 
 
 def _slot(row: ProgramRow, instance: InstanceRow) -> str:

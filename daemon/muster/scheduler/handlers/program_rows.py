@@ -29,6 +29,7 @@ from muster_protocol.programs.exchange import InstanceState, Phase
 from muster_protocol.programs.reasons import (
     LOADS,
     Code,
+    Plain,
     Reason,
     cause_of,
     code_of,
@@ -300,7 +301,9 @@ class ProgramRows:
     def _instance_row(self, view: InstanceView, program: Program | None) -> InstanceRow:
         allocation = view.allocation
         state = _state(view, program)
-        problem = health_note(program, view.state) if view.state is not None and view.epoch else ""
+        problem: Reason = (
+            health_note(program, view.state) if view.state is not None and view.epoch else ""
+        )
         condition = view.condition(program, self._wall)
         node = NodeId(allocation.node) if view.epoch else NodeId("")
         member = self._members.get(node)
@@ -312,9 +315,9 @@ class ProgramRows:
         is_idle = state == "scheduled" or (program is not None and is_over(program, allocation))
         is_unresponsive = code_of(problem) is Code.UNRESPONSIVE
         final_note = "" if is_unresponsive else final_snapshot_note(self._overview, view)
-        note = "" if is_idle else final_note or view.reason or problem
+        note: Reason = "" if is_idle else Plain(final_note) or view.reason or problem
         if state == "scheduled" and program and program.at_boot and not program.is_paused:
-            note = f"it runs after the next boot of {self._name(NodeId(view.slot))}"
+            note = Plain(f"it runs after the next boot of {self._name(NodeId(view.slot))}")
         code = code_of(note)
         return InstanceRow(
             copy=view.slot,

@@ -29,7 +29,7 @@ from muster.worker.python.environments import ABANDONED_AFTER_S, REPLY_TIMEOUT_S
 from muster_protocol.backoff import ExponentialBackoff
 from muster_protocol.programs.artifacts import named_digests
 from muster_protocol.programs.loading import fetching
-from muster_protocol.programs.reasons import Code, Reason
+from muster_protocol.programs.reasons import Code, Plain, Reason
 from muster_protocol.programs.records import Task
 from muster_protocol.programs.wording import say
 
@@ -109,7 +109,7 @@ class Fetches:
         try:
             needed = self._needed(name, task)
         except CannotStart as error:
-            return str(error)
+            return Plain(str(error))
         missing = []
         for directory, what in needed.items():
             async with self._directories:

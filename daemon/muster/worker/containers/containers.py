@@ -51,7 +51,7 @@ from muster.worker.instances import PAYLOAD, CannotStart
 from muster.worker.leftovers import LABEL
 from muster_protocol.programs.artifacts import variable_of
 from muster_protocol.programs.exchange import RunInstance
-from muster_protocol.programs.reasons import Code, Reason
+from muster_protocol.programs.reasons import Code, Plain, Reason
 from muster_protocol.programs.records import Health, Task
 from muster_protocol.programs.wording import say
 
@@ -120,7 +120,7 @@ class Containers:
         """Why this host cannot run a container, or give a group its network; "" if it can. If an
         image is missing, Podman pulls it meanwhile."""
         if task.container is None:
-            return await self.networks.why_not()
+            return Plain(await self.networks.why_not())
         reason = why_not_allowed(task.container, section.images, section.privileges)
         reason = reason or self.podman.why_not()
         if task.gpus and not reason:
@@ -128,21 +128,23 @@ class Containers:
             check = partial(why_no_cdi, podman=version)
             reason = await trio.to_thread.run_sync(check, abandon_on_cancel=True)
         if task.container.resolve:
-            return reason or self.lookups.why_unresolved(task.container.image) or say(Code.PULLING)
-        return reason or await self._why_no_image(image_of(task.container))
+            return Plain(reason or self.lookups.why_unresolved(task.container.image)) or say(
+                Code.PULLING
+            )
+        return Plain(reason) or await self._why_no_image(image_of(task.container))
 
     async def _why_no_image(self, image: str) -> Reason:
         try:
             output = await self.podman.inspect_image(image, INSPECT)
         except CannotStart as error:
-            return str(error)
+            return Plain(str(error))
         if output is not None:
             self._images[image] = _image(output)
             return ""
         if image not in self._pulling:
             self._pulling.add(image)
             self.podman.nursery.start_soon(self._pull, image)
-        return self._pulls.get(image) or say(Code.PULLING)
+        return Plain(self._pulls.get(image, "")) or say(Code.PULLING)
 
     async def _pull(self, image: str) -> None:
         try:

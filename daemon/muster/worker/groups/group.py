@@ -42,7 +42,7 @@ from muster_protocol.programs.exchange import (
     RunInstance,
 )
 from muster_protocol.programs.members import is_up_despite_problem
-from muster_protocol.programs.reasons import Code, Reason, prefixed
+from muster_protocol.programs.reasons import Code, Plain, Reason, prefixed
 from muster_protocol.programs.records import Allocation, InstanceEnd, Program, Task
 from muster_protocol.programs.wording import say
 from muster_protocol.scheduler.instances import BACKOFF_S_MAX, FAILURES_MAX, STABLE_S, freed
@@ -225,7 +225,7 @@ class Group:
         elif event.why:
             member.problem = event.why
             reason = f"{member.name}: {event.why}"
-            self._blame(member, ExitStatus(0, reason))
+            self._blame(member, ExitStatus(0, Plain(reason)))
             self._report(replace(event, why=reason))  # the worker then stops the group
         self._changed()
 
@@ -236,7 +236,7 @@ class Group:
 
     def _set_up(self, member: Member, problem: str = "") -> None:
         member.is_up = True
-        member.problem = problem
+        member.problem = Plain(problem)
         member.lets_next_start = True
         self._report_health()
 
@@ -315,9 +315,9 @@ class Group:
             member.lets_next_start = True
         self._changed()
         if not member.problem and task.once:
-            self._set_problem(member, "it has not finished yet")
+            self._set_problem(member, Plain("it has not finished yet"))
         if not member.problem and member.must_settle:
-            self._set_problem(member, "it has only just started")
+            self._set_problem(member, Plain("it has only just started"))
         if member.must_settle:
             await self._clock.sleep(settle_s)
             self._set_up(member)

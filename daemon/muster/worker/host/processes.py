@@ -38,6 +38,7 @@ from muster.base.world import Clock
 from muster.worker.host.cgroups import MOUNTS, Cgroups
 from muster.worker.host.host_command import Account, ProcessSpec
 from muster.worker.instances import CannotStart, CommandTimedOut, ExitStatus, already_set
+from muster_protocol.programs.reasons import Plain
 
 STRAGGLER_TIMEOUT_S: Final = 1.0
 """When a command ends, its other processes have this time to end, too."""
@@ -151,7 +152,7 @@ class RunningCommand:
             self._tree.kill()
         await self._tree.all_ended()
         self._is_closed = True
-        return ExitStatus(code, self._tree.close() or reason)
+        return ExitStatus(code, Plain(self._tree.close() or reason))
 
 
 class Processes:

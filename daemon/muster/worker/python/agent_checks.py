@@ -17,7 +17,7 @@ from muster.worker.instances import CannotStart
 from muster.worker.python.agent_processes import AgentProcesses
 from muster_protocol.programs import loading
 from muster_protocol.programs.exchange import CheckProgram
-from muster_protocol.programs.reasons import Code, Reason
+from muster_protocol.programs.reasons import Code, Plain, Reason
 from muster_protocol.programs.wording import say
 
 REPLY_TIMEOUT_S: Final = 1.0
@@ -79,11 +79,11 @@ class AgentChecks:
             await attempt.is_done.wait()
             if not attempt.why_not:  # the next check reads the saved state again
                 self._attempts.pop((check.name, check.version), None)
-            return attempt.why_not
+            return Plain(attempt.why_not)
         if attempt.is_blocked:
             return say(Code.LOAD_BLOCKED)
         if attempt.why_not:
-            return attempt.why_not
+            return Plain(attempt.why_not)
         if not check.may_load:
             return say(Code.LOAD_TOO_SLOW, limit_s=loading.EARLIER_LIMIT_S)
         return loading.loading(self._clock.now() - attempt.began)

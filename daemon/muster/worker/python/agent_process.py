@@ -25,7 +25,7 @@ from muster_protocol.agents.link import ProcessScope
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.programs.exchange import RunInstance
 from muster_protocol.programs.loading import loading
-from muster_protocol.programs.reasons import Code, Reason
+from muster_protocol.programs.reasons import Code, Plain, Reason
 from muster_protocol.programs.records import IMPORT_TIMEOUT_S, Task
 from muster_protocol.programs.wording import say
 
@@ -289,9 +289,9 @@ class AgentProcess:
         if not (self.why_killed or status.why):  # the kernel kills for the memory of all agents
             self.culprit = self.instances.get(last.epoch)
         code = status.code or FAILED
-        reason = self.why_killed or status.why or last.why
+        reason = Plain(self.why_killed) or status.why or Plain(last.why)
         if not reason and self._is_too_old:
-            reason = TOO_OLD
+            reason = Plain(TOO_OLD)
         elif not (self.has_loaded or last.action or self.is_load_cancelled):
             reason = say(Code.LOAD_FAILED, error=reason) if reason else say(Code.LOAD_CRASHED)
         if self.culprit is None:
@@ -302,7 +302,7 @@ class AgentProcess:
             self.culprit.log.write(line.encode())
         self.culprit.end(ExitStatus(code, reason))
         for instance in self.instances.values():
-            reason = f"{self.culprit.run.name} has ended the process that they shared"
+            reason = Plain(f"{self.culprit.run.name} has ended the process that they shared")
             instance.end(ExitStatus(code, reason, was_interrupted=True))
         return last
 

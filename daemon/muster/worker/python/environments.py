@@ -32,7 +32,7 @@ from muster_protocol.backoff import ExponentialBackoff
 from muster_protocol.errors import LocalError
 from muster_protocol.programs.dependencies import stored_files
 from muster_protocol.programs.loading import building
-from muster_protocol.programs.reasons import Code, Reason
+from muster_protocol.programs.reasons import Code, Plain, Reason
 from muster_protocol.programs.records import Task
 from muster_protocol.programs.wording import say
 
@@ -143,7 +143,7 @@ class Environments:
         try:
             paths = self._commands.environment_paths(name, task)
         except CannotStart as error:
-            return str(error)
+            return Plain(str(error))
         build = self._builds.get(paths)
         is_built = build is not None and build.is_done.is_set() and not build.why_not
         is_lost = is_built and not await trio.to_thread.run_sync(paths.is_complete)

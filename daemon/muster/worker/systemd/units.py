@@ -44,6 +44,7 @@ from muster.worker.systemd.journal import UnitJournal
 from muster_protocol.errors import LocalError
 from muster_protocol.programs.declare import overlap
 from muster_protocol.programs.exchange import RunInstance
+from muster_protocol.programs.reasons import Plain
 
 T = TypeVar("T")
 
@@ -405,10 +406,10 @@ class _Unit:
 
     def _end(self, properties: Mapping[str, str]) -> ExitStatus:
         if self._is_mount and properties["Result"] != "success":
-            return ExitStatus(NOT_STARTED, f"mount failed: see journalctl -u '{self._name}'")
+            return ExitStatus(NOT_STARTED, Plain(f"mount failed: see journalctl -u '{self._name}'"))
         if not self._has_started(properties):
             return ExitStatus(
-                NOT_STARTED, f"systemd did not start it: see systemctl status {self._name}"
+                NOT_STARTED, Plain(f"systemd did not start it: see systemctl status {self._name}")
             )
         return _exit_status(self._name, properties)
 
@@ -427,9 +428,11 @@ def _exit_status(unit: str, properties: Mapping[str, str]) -> ExitStatus:
     if result == "success" and not has_clean_signal:
         return ExitStatus(0)  # with a reason, it would count as failed
     if code:
-        return ExitStatus(code, "" if result in PLAIN_RESULTS else f"systemd reports: {result}")
+        return ExitStatus(
+            code, Plain("" if result in PLAIN_RESULTS else f"systemd reports: {result}")
+        )
     reason = f"systemd reports: {result}, not of its main process: see journalctl -u '{unit}'"
-    return ExitStatus(NOT_STARTED if code is None else 1, reason)
+    return ExitStatus(NOT_STARTED if code is None else 1, Plain(reason))
 
 
 def _is_active(properties: Mapping[str, str]) -> bool:

@@ -13,7 +13,7 @@ from muster.volumes.messages import Begin, Report, TakeSnapshot
 from muster.worker.volumes.snapshots import START_POLL_INTERVAL_S, started
 from muster_protocol.health.signs import format_value
 from muster_protocol.programs.exchange import CheckProgram
-from muster_protocol.programs.reasons import Code, Reason
+from muster_protocol.programs.reasons import Code, Plain, Reason
 from muster_protocol.programs.records import DataRules
 from muster_protocol.programs.wording import say
 
@@ -47,7 +47,7 @@ class Converter:
             self._reason = say(Code.CONVERTING, detail="listing its files")
             self._attempt.cancel()
         if engine == self._engine:
-            return why_no_image
+            return Plain(why_no_image)
         return say(Code.CANNOT_CONVERT, detail=why_no_image) if why_no_image else self._reason
 
     def is_copying(self, check: CheckProgram) -> bool:

@@ -49,7 +49,7 @@ from muster_protocol.programs.exchange import (
     HealthChecked,
     HostData,
 )
-from muster_protocol.programs.reasons import Code, Reason
+from muster_protocol.programs.reasons import Code, Plain, Reason
 from muster_protocol.programs.records import LIVE, DataRules, Task
 from muster_protocol.programs.rules.paths import container_mounts
 from muster_protocol.programs.wording import say
@@ -142,7 +142,7 @@ class Volumes:
             self._update(name, None)
             del self._checks[name]
         if reason := self._why_not_here(check.task):
-            return reason
+            return Plain(reason)
         exists = any([await trio.Path(each).exists() for each in self.paths(check.task)])
         first = Path(self._directory(check.task))
         if await trio.Path(folder_of(first), IMAGE).exists():
@@ -169,7 +169,7 @@ class Volumes:
                 ),
             )
             if report.why_not:
-                return report.why_not
+                return Plain(report.why_not)
             if not self._has_reporter(name):
                 self._apply_report(name, report)
         self._checks[name] = check
@@ -178,7 +178,7 @@ class Volumes:
         if converter := self._converters.get(name):
             self._has_images |= bool(check.task.data_engine)
             return converter.check(check, reason)
-        return reason
+        return Plain(reason)
 
     async def _why_no_image(self, check: CheckProgram, first: Path) -> str:
         converter = self._converters.get(check.name)
@@ -433,13 +433,13 @@ class Volumes:
             try:
                 begin = replace(await self.begin(run.task, order.rules), term=run.epoch)
             except LocalError as error:
-                return ExitStatus(NOT_STARTED, str(error))
+                return ExitStatus(NOT_STARTED, Plain(str(error)))
             report = await self._prepare(instance, replace(begin, base=order.base))
             if report is None:
                 return ExitStatus(NOT_STARTED, STOPPED_EARLY)
             self._apply_report(name, replace(report, edits=0))
             if report.why_not:
-                return ExitStatus(NOT_STARTED, report.why_not)
+                return ExitStatus(NOT_STARTED, Plain(report.why_not))
             begin = replace(begin, base=order.base, base_edits=report.edits, base_wall=report.wall)
             async with trio.open_nursery() as nursery:
                 directory = self._directory(run.task)
