@@ -29,5 +29,10 @@ def start(cgroup: Path) -> subprocess.Popen[bytes]:
     return subprocess.Popen(  # noqa: S603 (our own script)
         ["/bin/sh", "-c", SCRIPT, "muster-sentinel", cgroup],
         stdin=subprocess.PIPE,
-        preexec_fn=lambda: libc.prctl(libc.PR_SET_PDEATHSIG, signal.SIGHUP),
+        preexec_fn=_follow_parent,
     )
+
+
+def _follow_parent() -> None:
+    signal.signal(signal.SIGHUP, signal.SIG_DFL)  # under nohup, the shell could not trap it
+    libc.prctl(libc.PR_SET_PDEATHSIG, signal.SIGHUP)

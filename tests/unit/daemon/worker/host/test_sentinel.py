@@ -11,8 +11,9 @@ import pytest
 from muster.node.commands.local_cluster import wait_for
 
 WORKER = """
-import os, pathlib, sys, time
+import os, pathlib, signal, sys, time
 from muster.worker.host import sentinel
+signal.signal(signal.SIGHUP, signal.SIG_IGN)  # as under nohup
 shell = sentinel.start(pathlib.Path(sys.argv[1]))
 if sys.argv[2] == "stays open" and not os.fork():
     os.read(0, 1)  # like a thread that waits for a dead disk, it keeps the pipe open
