@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from muster.node.commands.local_cluster import LocalCluster, LocalNode, ask, wait_for
+from muster_protocol.base import features
 from muster_protocol.control.programs import InstanceRow, StateResult
-from muster_protocol.programs.failover import FAILOVER_SINCE
 from testkit.daemons import IN_TIME_S, answer_of, muster, with_workers
 from testkit.rolling import all_healthy, restart_one_by_one
 from testkit.smtp_stub import SmtpStub
@@ -46,7 +46,7 @@ def test_a_program_runs_on_while_every_daemon_restarts(hosts: LocalCluster) -> N
     assert "1 program runs here" in muster(host, "safe-to-stop")
     # The extended lease outlasts the start of a daemon on a busy machine, too.
     wait_for(
-        lambda: answer_of(host, "upgrade").version >= FAILOVER_SINCE,
+        lambda: answer_of(host, "upgrade").version >= features.FAST_FAILOVER.cluster_version,
         IN_TIME_S,
         "the cluster cannot extend leases",
     )

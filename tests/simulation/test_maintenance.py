@@ -117,7 +117,7 @@ async def test_a_version_that_is_held_back_is_raised_by_command(autojump_clock: 
         assert registry_of(n1).version == 0
         await cluster.put(n1, "a/1", b"1")
         with pytest.raises(
-            Refused, match="cluster version 1, but the cluster uses version 0: run `muster upgrade"
+            Refused, match="cluster version 1, but the cluster uses 0: run `muster upgrade"
         ):
             await ask(n2, "kv.delete-prefix", prefix="a/")
         done = await ask(n3, "upgrade.finish")

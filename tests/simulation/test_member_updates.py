@@ -7,9 +7,9 @@ from collections import Counter
 
 import pytest
 
+from muster_protocol.base import features
 from muster_protocol.programs import exchange
 from muster_protocol.programs.exchange import Described, HealthChecked, MemberPhase, MemberState
-from muster_protocol.programs.options import MEMBERS_SINCE
 from muster_simulator.machines.volumes import VolumeHosts
 from testkit import deployments
 
@@ -30,7 +30,7 @@ class GroupHosts(deployments.LedgerHosts):
         self.order = None
         self.states = {}
         super().__init__(seed)
-        self.registry.version = MEMBERS_SINCE
+        self.registry.version = features.MEMBERS.cluster_version
 
     def _run_process(self, host, machine, process, run):
         self.states = {}
@@ -161,10 +161,12 @@ def test_an_earlier_cluster_version_restarts_the_whole_group(monkeypatch, tmp_pa
         """As with `auto_upgrade = false`."""
 
     stack = Stack(monkeypatch, tmp_path)
-    stack.hosts.registry.version = MEMBERS_SINCE - 1
-    monkeypatch.setattr(stack.daemon.node, "cluster_version", lambda: MEMBERS_SINCE - 1)
-    for module in ("declarations", "programs"):
-        monkeypatch.setattr(f"muster.scheduler.handlers.{module}.until_cluster_version", no_upgrade)
+    stack.hosts.registry.version = features.MEMBERS.cluster_version - 1
+    monkeypatch.setattr(
+        stack.daemon.node, "cluster_version", lambda: features.MEMBERS.cluster_version - 1
+    )
+    for module in ("scheduler.handlers.declarations", "store.handlers.stored_records"):
+        monkeypatch.setattr(f"muster.{module}.until_cluster_version", no_upgrade)
     assert "(it restarts)" in stack.apply(app=1).out
     assert stack.started() == Counter(NAMES)
     assert "version 6" in stack.muster("restart", "web/app").stderr

@@ -10,6 +10,7 @@ import trio
 
 from muster.base.net import mesh
 from muster.base.net.peers import PeerStreams
+from muster_protocol.base import features
 from muster_protocol.base.wire.hello import Purpose
 from muster_protocol.errors import RemoteError
 from testkit.control import ask
@@ -106,7 +107,7 @@ async def test_a_channel_that_closes_leaves_the_stream_and_the_other_channel(aut
 
 
 async def test_an_older_release_gets_a_stream_for_each_purpose(monkeypatch, autojump_clock):
-    monkeypatch.setattr(mesh, "SINCE_VERSION", 1_000)
+    monkeypatch.setattr(features, "MESH", features.Feature("unknown", peer_version=1_000))
     async with node_cluster(2) as cluster:
         await connected(cluster)
         assert streams(cluster.nodes[0]) == [("n2", "shared"), ("n2", "signals")]

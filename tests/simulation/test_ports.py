@@ -7,6 +7,7 @@ import random
 
 import pytest
 
+from muster_protocol.base import features
 from muster_simulator.machines.volumes import VolumeHosts
 from testkit import deployments
 from testkit.deployments import HOSTS, Deployments, LedgerHosts
@@ -120,7 +121,7 @@ def test_a_waiting_program_does_not_take_the_port_during_a_deployment(site, opti
 @pytest.mark.parametrize("is_released", [False, True])
 def test_an_outdated_instance_has_its_old_port_and_not_the_new_one(site, monkeypatch, is_released):
     if is_released:  # its allocation lists no ports
-        monkeypatch.setattr("muster_protocol.scheduler.plan.PORTS_SINCE", 99)
+        monkeypatch.setattr(features, "PORTS", features.Feature("unknown", 99))
     site.put("web", 80, "--on h0")
     site.put("web", 81, "--on h0", behaviour="refused", code=1)
     site.put("old", 80, "--prefer h0,h1")

@@ -8,8 +8,9 @@ import re
 import msgspec
 import pytest
 
+from muster_protocol.base import features
 from muster_protocol.programs import wording
-from muster_protocol.programs.reasons import CAUSES_SINCE, Code, code_of
+from muster_protocol.programs.reasons import Code, code_of
 from muster_protocol.scheduler import moves, placement
 from muster_protocol.scheduler.director import Director
 from muster_simulator.machines import programs_swarm, rollouts_swarm, volumes_swarm
@@ -40,7 +41,7 @@ def without_texts(value):
     return list(map(without_texts, value)) if isinstance(value, list | tuple) else value
 
 
-def decisions(simulation, seed, sentences, version=CAUSES_SINCE):
+def decisions(simulation, seed, sentences, version=features.CAUSES.cluster_version):
     """Run a simulation with its checkers. Returns all that its leaders have decided."""
     found = []
 
@@ -68,10 +69,12 @@ def decisions(simulation, seed, sentences, version=CAUSES_SINCE):
     return found
 
 
-@pytest.mark.parametrize("version", [CAUSES_SINCE - 1, CAUSES_SINCE])
+@pytest.mark.parametrize(
+    "version", [features.CAUSES.cluster_version - 1, features.CAUSES.cluster_version]
+)
 def test_records_have_causes_only_once_all_members_know_them(version):
     stored = repr(decisions("rollouts", 1, wording.SENTENCES, version))
-    assert ("'cause'" in stored) is (version == CAUSES_SINCE)
+    assert ("'cause'" in stored) is (version == features.CAUSES.cluster_version)
 
 
 def is_unaffected(simulation, seed):

@@ -15,6 +15,7 @@ from muster.base.config.schema import Config, WorkerSection
 from muster.control.cli.parser import Parser
 from muster.runtime.queue import Queue
 from muster_protocol import limits
+from muster_protocol.base import features
 from muster_protocol.membership.config import MembershipConfig
 from muster_protocol.programs import artifacts, failover
 from muster_protocol.programs.records import DIRECTORIES_MAX, DataRules, Health, frozen_fraction_max
@@ -166,7 +167,7 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
     },
     "Store": {
         "size of the store": [limits.STORE_BYTES_MAX, FULL_PERCENT, reserved("\0places/"),
-                              reserve.SINCE_VERSION, reserved("\0states/")],
+                              features.RESERVE.cluster_version, reserved("\0states/")],
         "key": [limits.KEY_BYTES_MAX],
         "value": [limits.VALUE_BYTES_MAX],
         "transaction": [limits.TRANSACTION_MAX, limits.TRANSACTION_MAX,

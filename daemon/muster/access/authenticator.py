@@ -226,7 +226,7 @@ def _grants_of(
     if stored is None:
         raise unauthenticated(INVALID)
     if hmac.compare_digest(stored.secret, token.secret):
-        return present  # its instance started before `OWN_GRANTS_SINCE`
+        return present  # its instance started before `features.OWN_GRANTS`
     for may in itertools.chain(
         [present], (allocation.may for allocation in allocations if allocation.session)
     ):

@@ -42,6 +42,7 @@ from muster_protocol.agents import link
 from muster_protocol.agents.link import CallAttempts
 from muster_protocol.agents.process_rights import ProcessRights
 from muster_protocol.agents.recent_calls import RecentCalls
+from muster_protocol.base import features
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.base.wire.hello import Purpose
 from muster_protocol.errors import Refused, UsageError, first_of
@@ -71,9 +72,6 @@ one: a move takes a fraction of a second, the death of a host ten seconds."""
 DIAL_TIMEOUT_S: Final = 2.0
 
 DISPLACED: Final = "cluster.agent.displaced"
-
-CANCEL_SINCE_MINOR: Final = 3
-"""Nodes that speak this minor version know `CancelCall`."""
 
 
 def spec(node: CallerContext) -> AgentSpec:
@@ -149,8 +147,9 @@ class AgentCaller(Agent):
         self._timer.at(deadline)
         return functools.partial(line.leave, number)
 
-    def has_version(self, version: int) -> bool:
-        return self._store.has_version(version)
+    def has_version(self, feature: features.Feature) -> bool:
+        """Whether the cluster has the version that this feature needs."""
+        return self._store.has_version(feature)
 
     async def instances(self, agent: str, *, deadline: float) -> dict[str, str]:
         return await self.finder.instances(agent, deadline=deadline)
@@ -298,7 +297,7 @@ class AgentCaller(Agent):
                 connection = await self._streams.dial(node, address, Purpose.AGENT_CALLS)
                 line = Line(InlineBatcher(connection, self.steps))
                 self._peer_lines[node] = line
-                line.supports_cancel = connection.peer.minor_max >= CANCEL_SINCE_MINOR
+                line.supports_cancel = features.CANCELLED_CALLS.in_peer(connection.peer.minor_max)
                 nursery.start_soon(self._receive_replies, node, line, connection)
         except CONNECTION_ERRORS:
             pass  # the streams count refusals

@@ -20,10 +20,9 @@ from muster.base.notices import RateLimitedNotices
 from muster.runtime._frame_batcher import FrameBatcher
 from muster.runtime.bus import Attachment
 from muster.runtime.lines import Line
-from muster_protocol.agents import chunks, link, streams, traces
+from muster_protocol.agents import chunks, link, streams
 from muster_protocol.agents.process_rights import ProcessRights
 from muster_protocol.agents.recent_calls import RecentCalls
-from muster_protocol.agents.search import FINE_STEPS_SINCE
 from muster_protocol.agents.state import (
     APARTS,
     SAVED_STATES,
@@ -33,22 +32,15 @@ from muster_protocol.agents.state import (
     due_times,
     needs_bulk,
 )
+from muster_protocol.base import features
 from muster_protocol.base.wire.framing import encode
-from muster_protocol.blobs.messages import BLOBS_SINCE
 from muster_protocol.control.shared import SHARED_METHODS
 from muster_protocol.effects import Emit, Notify
 from muster_protocol.errors import MusterError, OutcomeUnknown, Refused, RemoteError, UsageError
 from muster_protocol.programs.agent_names import instance_of, key_in, key_of, shard_of
-from muster_protocol.programs.records import (
-    BEFORE,
-    CODE,
-    ENTRIES_SINCE,
-    STATES,
-    entries_of,
-)
+from muster_protocol.programs.records import BEFORE, CODE, STATES, entries_of
 from muster_protocol.signals import signal as signals
 from muster_protocol.store.commands import (
-    BulkTransaction,
     Done,
     Get,
     KeyValue,
@@ -56,7 +48,6 @@ from muster_protocol.store.commands import (
     Put,
     StoreResult,
 )
-from muster_protocol.store.versions import REQUIRED
 from muster_protocol.types import Scope, Severity
 
 if TYPE_CHECKING:
@@ -214,11 +205,10 @@ class AgentProcessLink:
         """Refuse entries until every member knows them."""
         if not (write.entries or write.ranges):
             return False
-        needed = REQUIRED[BulkTransaction] if needs_bulk(write) else ENTRIES_SINCE
+        needed = features.BULK_SAVES if needs_bulk(write) else features.ENTRIES
         if self._store.has_version(needed):
             return False
-        have = self._node.cluster_version()
-        reason = f"entries need cluster version {needed}, and the cluster uses {have}"
+        reason = needed.refusal(self._node.cluster_version(), "saving entries")
         self._sender.add(link.StateSaved(write.agent, write.epoch, write.expected, 0, reason))
         return True
 
@@ -340,9 +330,9 @@ class AgentProcessLink:
 
     def _send_opened(self, message: link.OpenAgent, entry: KeyValue | None) -> None:
         opened = as_opened(message, entry)
-        if not self._store.has_version(FINE_STEPS_SINCE):
+        if not self._store.has_version(features.FINE_STEPS):
             opened = msgspec.structs.replace(opened, has_fine_steps=False)
-        stores_traces = self._store.has_version(traces.STORED_SINCE)
+        stores_traces = self._store.has_version(features.STORED_TRACES)
         self._sender.add(msgspec.structs.replace(opened, stores_traces=stores_traces))
 
     async def _send_entries(self, message: link.OpenAgent) -> int:
@@ -425,13 +415,13 @@ class AgentProcessLink:
         if message.supports_cancel:
             self._blob_token = self._blob_token or self._node.entropy.token_bytes(32).hex()
             self._node.process_tokens[self._blob_token] = lambda: self.rights
-            in_bulk = self._store.has_version(REQUIRED[BulkTransaction])
+            in_bulk = self._store.has_version(features.BULK_SAVES)
             self._sender.add(link.Begin(True, self._node.blob_socket(), self._blob_token, in_bulk))
             if not in_bulk:
                 self._nursery.start_soon(self._begin_after_upgrade, message)
 
     async def _begin_after_upgrade(self, message: link.Begin) -> None:
-        while not self._store.has_version(REQUIRED[BulkTransaction]):
+        while not self._store.has_version(features.BULK_SAVES):
             await self._clock.sleep(VERSION_POLL_INTERVAL_S)
         self._begin(message)
 
@@ -443,7 +433,7 @@ class AgentProcessLink:
 
     async def _call_agent(self, call: link.AgentCall) -> None:
         """Call another agent for an agent of this process."""
-        if not self._store.has_version(BLOBS_SINCE):
+        if not self._store.has_version(features.BLOBS):
             call = msgspec.structs.replace(call, takes_blobs=False)
         key = call.session, call.request
         # The agent may just have cancelled an earlier attempt.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from muster_protocol.base import features
 from muster_protocol.errors import Refused
 from muster_protocol.store.commands import Command, Get, List, Put, StoreResult
 
@@ -26,12 +27,12 @@ class StoreClient:
             raise Refused("unsupported", "the component `consistency` is switched off on this node")
         return store
 
-    def has_version(self, version: int) -> bool:
-        """Whether the cluster uses this version, or a newer one. To ask gossip takes longer."""
+    def has_version(self, feature: features.Feature) -> bool:
+        """Whether the cluster has the version for this feature. To ask gossip takes longer."""
         store = self._node.store()
         replica = store.applied if store is not None else None
-        is_applied = replica is not None and replica.version >= version
-        return is_applied or self._node.cluster_version() >= version
+        is_applied = replica is not None and feature.in_cluster(replica.version)
+        return is_applied or feature.in_cluster(self._node.cluster_version())
 
     async def submit(self, operation: Get | List | Put) -> StoreResult:
         """Errors: as `ConsistencyManager.submit`."""

@@ -12,12 +12,8 @@ from typing import Final
 from muster.base.config.paths import users_socket
 from muster.client import calls
 from muster.client.errors import Forbidden, Incompatible, SocketForbidden, Unreachable
-from muster_protocol.control.connection import (
-    TOKENS_SINCE_MINOR,
-    UNAUTHENTICATED,
-    FromServer,
-    ServerHello,
-)
+from muster_protocol.base import features
+from muster_protocol.control.connection import UNAUTHENTICATED, FromServer, ServerHello
 
 FRESH_S: Final = 1.0
 """How long a shared connection takes new requests. The next one costs as much as a few requests."""
@@ -60,7 +56,7 @@ class Target:
             if self.token or self.was_admitted or not error.details.get(UNAUTHENTICATED):
                 raise
             raise SocketForbidden(str(error), error.hint) from None
-        if self.token and server.minor < TOKENS_SINCE_MINOR:  # it has ignored the token
+        if self.token and not features.ACCESS.in_control(server.minor):  # it has ignored the token
             raise Incompatible(f"the daemon ({server.build}) knows no tokens", "upgrade this host")
         self.was_admitted = True
         return server

@@ -134,7 +134,7 @@ class Variable(Agent):
     """`muster.Bandit()` for noisy results, such as success or failure. The default is a search for
     measurements with little noise, which assumes that numbers have a single optimum."""
     has_fine_steps = True
-    """For the runtime: the cluster has the version `search.FINE_STEPS_SINCE`."""
+    """For the runtime: the cluster has `features.FINE_STEPS`."""
 
     def __init__(self, *, name: str = "", state: Any = None) -> None:
         """Create a variable, as in a test. Errors: UsageError if `values` is empty, does not

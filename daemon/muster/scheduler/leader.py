@@ -36,6 +36,7 @@ from muster.scheduler.fencing import fence_host
 from muster.scheduler.ports import SendToWorker
 from muster_protocol.access.tokens import PROGRAM_TOKEN_FILE, parse_token
 from muster_protocol.agents.state import has_saved
+from muster_protocol.base import features
 from muster_protocol.base.wire.framing import Decoder, encode
 from muster_protocol.base.wire.hello import Purpose
 from muster_protocol.effects import Effect, Emit, Notify
@@ -50,7 +51,7 @@ from muster_protocol.programs.exchange import (
 )
 from muster_protocol.programs.orders import fitted
 from muster_protocol.programs.pacing import DECISION_PAUSE_S, pause_s
-from muster_protocol.programs.records import FENCES, OWN_GRANTS_SINCE, PREFIX, Fence, record_bytes
+from muster_protocol.programs.records import FENCES, PREFIX, Fence, record_bytes
 from muster_protocol.scheduler.changes import NOTHING, ClusterSignal, PlannedChange
 from muster_protocol.scheduler.director import Director
 from muster_protocol.scheduler.fencing import UnresponsiveHost, to_try
@@ -90,7 +91,6 @@ poke brings renewals. So during a large `muster apply`, one poke covers several 
 
 REPLIES_MAX: Final = 4
 """Answers that wait for one stream. A worker needs only the newest."""
-
 
 _REQUESTS: Final[Decoder[WorkerRenewal | OverviewRequest]] = Decoder(
     WorkerRenewal | OverviewRequest
@@ -259,7 +259,7 @@ class ProgramLeader(Agent):
         """The token for a new instance of a program with `may`."""
         text = self._unsealed(leadership, name, (PROGRAM_TOKEN_FILE,)).get(PROGRAM_TOKEN_FILE, b"")
         token = parse_token(text.decode())
-        if token is None or self._node.cluster_version() < OWN_GRANTS_SINCE:
+        if token is None or not features.OWN_GRANTS.in_cluster(self._node.cluster_version()):
             return text
         may = self._stored(leadership).programs[name].record.task.may
         return token.with_grants(may).text.encode()

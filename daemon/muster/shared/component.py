@@ -20,6 +20,7 @@ from muster.runtime.actions import ActionContext, action
 from muster.runtime.agent import Agent
 from muster.runtime.supervisor import AgentSpec
 from muster.shared.disk import SharedFile, read_replica
+from muster_protocol.base import features
 from muster_protocol.base.wire.framing import Decoder, encode
 from muster_protocol.base.wire.hello import Purpose
 from muster_protocol.effects import Effect
@@ -45,9 +46,6 @@ others have its data."""
 
 FLUSH_TIMEOUT_S: Final = 5.0
 """A daemon that stops does not wait longer for a full disk."""
-
-MINOR_VERSION_MIN: Final = 3
-"""The first minor version of the protocol that knows shared data."""
 
 _MESSAGES: Final[Decoder[x.Message]] = Decoder(x.Message)
 
@@ -192,7 +190,7 @@ class SharedData(Agent):
             for member in self._node.others()
             if self._exchange
             and member.meta.cluster_id
-            and member.meta.protocol_max >= MINOR_VERSION_MIN
+            and features.SHARED_DATA.in_peer(member.meta.protocol_max)
         }
 
     # --- the port ---------------------------------------------------------------------------

@@ -17,8 +17,6 @@ from muster_protocol.errors import Refused, UsageError
 from muster_protocol.limits import VALUE_BYTES_MAX
 
 ACCESS: Final = "\0access"
-ACCESS_SINCE: Final = 5
-"""The cluster version from which on there are grants and tokens."""
 
 ENTRIES_MAX: Final = 500
 """Users, groups and tokens together. A node with such clients reads all of them once a second."""

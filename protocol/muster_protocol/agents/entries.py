@@ -26,6 +26,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
 
+from muster_protocol.base import features
 from muster_protocol.errors import Refused
 from muster_protocol.limits import (
     STORE_BYTES_MAX,
@@ -59,7 +60,6 @@ PURGE_MARKER = ""
 
 UndoLog = dict[str, bytes | None]
 """Values before a change, by key; None if there was none."""
-
 
 KeyRange = tuple[str, str]
 """The first and the last key of a range. Both belong to it."""
@@ -268,7 +268,8 @@ class Entries(MutableMapping[str, bytes]):
         count += more
         size += more_bytes
         count_max, bytes_max = CHANGES_MAX, CHANGES_BYTES_MAX
-        hint = ": more needs cluster version 6 (muster upgrade)"
+        needed = features.BULK_SAVES.cluster_version
+        hint = f": more needs cluster version {needed} (muster upgrade)"
         if self.saves_in_bulk():
             size += self._event_key_bytes + more_key_bytes
             count_max, bytes_max, hint = BULK_MAX, BULK_BYTES_MAX, ""

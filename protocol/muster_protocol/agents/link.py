@@ -266,8 +266,8 @@ class AgentOpened(msgspec.Struct, frozen=True, array_like=True, tag=7):
     """`value`: an encoded `SavedState`; None if there is none. `revision`: of its key.
     `saved_wall`: when it was saved, by the clock of that host. `full_name`: the full name of this
     agent, if any one of a shard was wanted. `supports_entries`: this daemon can save entries.
-    `stores_traces`: the cluster has the version `traces.STORED_SINCE`. `has_fine_steps`: it has the
-    version `search.FINE_STEPS_SINCE`."""
+    `stores_traces`: the cluster has `features.STORED_TRACES`. `has_fine_steps`: it has
+    `features.FINE_STEPS`."""
 
     agent: AgentName
     epoch: UInt

@@ -69,10 +69,6 @@ LOG_STEPS_MAX: Final = 10_000
 NARROW_STEPS: Final = 10
 """By default, a range of floats that is too narrow for the step 1 has so many steps."""
 
-FINE_STEPS_SINCE: Final = 6
-"""The cluster version from which on no host would drop the values between the ends of such a range.
-"""
-
 MIDDLE: Final = "middle"
 """As a start: the middle of each `Number`."""
 

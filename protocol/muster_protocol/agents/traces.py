@@ -38,9 +38,6 @@ STORED_LABEL: Final = re.compile(
 )
 """A label, and the W3C trace id, which `muster logs` finds but does not print."""
 
-STORED_SINCE: Final = 5
-"""The cluster version from which planned actions and jobs are saved with their trace."""
-
 TRACEBACK_BYTES_MAX: Final = 8 * 1024
 TRACEBACKS_MAX: Final = 8
 """Some 50 frames for each agent, and 64 KiB for a reply. The logs have the rest."""

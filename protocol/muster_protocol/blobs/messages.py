@@ -19,9 +19,6 @@ from muster_protocol.access.rights import Rights
 from muster_protocol.limits import BLOB_BYTES_MAX
 from muster_protocol.types import HexId, UInt
 
-BLOBS_SINCE: Final = 6
-"""The cluster version that blobs need."""
-
 PROGRESS_INTERVAL_S: Final = 1.0
 
 Owner = Annotated[str, msgspec.Meta(min_length=1, max_length=512)]

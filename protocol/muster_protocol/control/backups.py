@@ -29,10 +29,6 @@ SYNC_S: Final = 300.0
 RESTORED: Final = "\0restored"
 """The key in which a cluster has the id of the backup that `muster restore` has made it from."""
 
-SMALL_RESTORES_SINCE: Final = 6
-"""The cluster version that `muster restore --only` needs. An older daemon would start a program
-whose restore is unfinished."""
-
 BackupId = Annotated[str, msgspec.Meta(min_length=1, max_length=64)]
 
 

@@ -32,8 +32,6 @@ Since 2, `programs.call` takes `may_defer`. Since 3, the hello takes a token. Si
 `programs.call` takes `prefer` and `takes_chunks`. Since 5, it takes `is_json`, and since 6
 `takes_blobs`, `waited_s` and `trace_context`."""
 
-TOKENS_SINCE_MINOR: Final = 3
-
 Method = Annotated[str, msgspec.Meta(max_length=64)]
 """A method's name. The daemon looks it up in `methods.METHODS`, because a pattern would cost more
 than all other decoding."""
@@ -158,7 +156,6 @@ REQUESTS_AT_ONCE_MAX: Final = 256
 """Unanswered requests on one connection. A service may send the requests of hundreds of clients
 over a few connections, and a client that never reads its replies gets no further.
 `WAITING_BYTES_MAX` limits their size."""
-
 
 FAILURE_CHARACTERS_MAX: Final = 2_000
 """The text of a failure. It may quote the request, which could fill a whole frame."""

@@ -26,6 +26,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from muster_protocol.base import features
 from muster_protocol.base.wire.framing import Decoder, encode
 from muster_protocol.base.wire.heartbeats import Heartbeat, HeartbeatAck
 from muster_protocol.effects import Effect
@@ -54,11 +55,6 @@ from muster_protocol.types import HexId, NodeId, UInt
 RENEW_INTERVAL_S: Final = 1.0
 IDLE_RENEW_INTERVAL_S: Final = 5.0
 """The period of renewals with and without instances. Each renewal also reports the host's load."""
-
-
-VOLUMES_SINCE: Final = 5
-"""From this version on, workers know volumes of several directories, and move the volumes of
-stopped programs."""
 
 
 class Phase(enum.StrEnum):
@@ -356,7 +352,7 @@ class WorkerRenewal(msgspec.Struct, frozen=True, array_like=True, tag=1):
     data: tuple[HostData, ...] | None = None
     """The volumes of programs that it knows. None: its release replicates none."""
     version: UInt = 0
-    """The newest cluster version that its release knows; 0 before `VOLUMES_SINCE`."""
+    """The newest cluster version that its release knows; 0 before version 5."""
     stamp: int | None = None
     """Of the installation that the worker has started from, for its own daemon. None: a release
     before 0.4.0."""
@@ -367,6 +363,15 @@ class WorkerRenewal(msgspec.Struct, frozen=True, array_like=True, tag=1):
     failover: FailoverTime = FailoverTime()
     orders_tag: bytes = b""
     """The `RenewalReply.tag` of the orders that this worker has."""
+
+    @property
+    def known_version(self) -> int:
+        """The worker's version. One that sends none knows groups if it reports volumes."""
+        return self.version or (0 if self.data is None else features.GROUPS.worker_version)
+
+    def knows(self, feature: features.Feature) -> bool:
+        """Whether the worker's release has this feature."""
+        return feature.in_worker(self.known_version)
 
 
 class DataOrder(msgspec.Struct, frozen=True, array_like=True):

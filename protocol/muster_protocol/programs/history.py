@@ -47,7 +47,7 @@ def history_key(name: str, number: int | None = None) -> str:
 
 
 def with_current(history: History, program: Program) -> History:
-    """A program from before `ROLLOUTS_SINCE` has no history. It then begins with its record."""
+    """A program older than `features.ROLLOUTS` has no history. It begins with its record."""
     first = Declaration(program=program, wall=program.declared_wall)
     return dict(sorted({program.number: first, **history}.items()))
 
@@ -83,7 +83,7 @@ def with_volume_of(program: Program, earlier: Program) -> Program:
 
 def is_good(declaration: Declaration, rollout: Rollout | None) -> bool:
     """Whether a rollback may choose this declaration: it has passed its trial, or it never had one,
-    like a job or a program from before `ROLLOUTS_SINCE`."""
+    like a job or a program from before `features.ROLLOUTS`."""
     program = declaration.program
     verdict = rollout.verdicts.get(program.number) if rollout is not None else None
     if verdict is not None:

@@ -3,16 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Final
 
 from muster_protocol.programs.ingress import is_ingress, settings_of
 from muster_protocol.programs.ports import Published, published
 from muster_protocol.programs.records import Program, Task
 from muster_protocol.programs.routes import routed_ports
 from muster_protocol.types import Address, parse_interface
-
-PORTS_SINCE: Final = 6
-"""From this version on, allocations list their ports, and workers can close an address."""
 
 
 def claimed_ports(program: Program) -> tuple[str, ...]:

@@ -114,3 +114,14 @@ def restarted(name: str, program: Program, *, member: str) -> Program:
         in_place_since=program.in_place_since or program.version,
         member_restarts={**program.member_restarts, member: version},
     )
+
+
+def is_up_despite_problem(group: Task) -> bool:
+    """Whether a group is up once all members have been, even if one has a problem by then. Groups
+    that could be declared before `features.STACKS` keep this rule."""
+    return not group.has_stack_options
+
+
+def may_share_port_names(group: Task) -> bool:
+    """Whether members may give different ports one name, as they could before `features.STACKS`."""
+    return not group.has_stack_options

@@ -7,12 +7,12 @@ limited `deploy` may change: `releases` lists that, so that a new option is refu
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from typing import Any, Final, Literal
 
 import msgspec
-from msgspec.structs import replace
 
+from muster_protocol.base import features as f
 from muster_protocol.programs import records
 from muster_protocol.programs.records import Program, Task
 
@@ -26,17 +26,6 @@ DEFAULTS: Final[Mapping[str, records.Record]] = {
     "deps": records.Dependencies(),
 }
 """The parts of a declaration, as they are without any option."""
-
-GROUPS_SINCE: Final = 3
-"""The cluster version that added groups, keyed agents, held schedules and `alike_since`."""
-
-ROUTES_SINCE: Final = 6
-
-STACKS_SINCE: Final = 5
-"""The cluster version that added the options for Compose stacks, and dependencies."""
-
-MEMBERS_SINCE: Final = 6
-"""The cluster version from which on members have their own secrets, and are replaced one by one."""
 
 
 class Option(msgspec.Struct, frozen=True):
@@ -55,8 +44,8 @@ class Option(msgspec.Struct, frozen=True):
     old_key: str = ""
     scope: Literal["program", "member", "both"] = "program"
     """Whether users set it for a whole program, or for one member of a group."""
-    since: int = 0
-    """The cluster version that it needs. An older release would drop the field."""
+    needs: f.Feature | None = None
+    """An older release, which lacks this feature, would drop the field."""
     podman: str = ""
     """The option of `podman run` that gets the stored value."""
     takes_float: bool = False
@@ -81,7 +70,13 @@ class Option(msgspec.Struct, frozen=True):
     def is_passed_late(self) -> bool:
         """Whether a command gets this option if it follows the command, even without `--`. Releases
         that lacked `--file` accepted `muster run --name web serve --file x`."""
-        return self.late == "passed" if self.late else self.since >= STACKS_SINCE
+        was_always_refused = self.needs in (None, f.GROUPS, f.SCHEDULING)
+        return self.late == "passed" if self.late else not was_always_refused
+
+    def is_set_in(self, program: Program) -> bool:
+        """Whether the program or one of its members has another value than the default."""
+        members = (Program(task=member) for member in program.task.members)
+        return any(self.value_in(each) is not None for each in (program, *members))
 
     def value_in(self, program: Program) -> Any:
         """The stored value, or None if it is the default."""
@@ -105,16 +100,16 @@ SECTIONS: Final[Mapping[str, tuple[Option, ...]]] = {
                help="set an environment variable"),
         Option("env-file", "", "texts", "FILE", scope="both", late="passed",
                help="read environment variables from a local file; --env overrides them"),
-        Option("file", "task.files", "texts", "FILE[:PATH]", scope="both", since=5,
+        Option("file", "task.files", "texts", "FILE[:PATH]", scope="both", needs=f.STACKS,
                help="deploy a local configuration file or directory, to PATH in a container or "
                "under $MUSTER_FILES"),
-        Option("artifact", "task.artifacts", "pairs", "NAME=PATH", scope="both", since=6,
+        Option("artifact", "task.artifacts", "pairs", "NAME=PATH", scope="both", needs=f.BLOBS,
                help="upload a large file or directory, such as model weights, and provide it "
                "read-only as $MUSTER_ARTIFACT_NAME and muster.artifact(NAME)"),
         Option("secret", "task.secrets", "texts", "NAME[=FILE]", scope="both",
                help="read a secret from FILE or standard input, and provide it as "
                "$MUSTER_SECRETS/NAME"),
-        Option("may", "task.may", "texts", "ROLE:PATTERN", since=5,
+        Option("may", "task.may", "texts", "ROLE:PATTERN", needs=f.ACCESS,
                help="give the program a token with only these permissions, such as use:'cart*'"),
         Option("stop-after", "task.stop_within_s", "time", "T", scope="both", takes_float=True,
                help="stop timeout between SIGTERM and SIGKILL, in which an agent may finish its "
@@ -126,7 +121,7 @@ SECTIONS: Final[Mapping[str, tuple[Option, ...]]] = {
                help="memory limit, such as 200M"),
         Option("cpus", "task.cpus_max", "number", "N", scope="both", takes_float=True,
                help="CPU limit in cores, such as 0.5"),
-        Option("gpus", "task.needs", "gpus", "N", since=5,
+        Option("gpus", "task.needs", "gpus", "N", needs=f.MODELS,
                help="reserve N GPUs for each instance, and list them in $CUDA_VISIBLE_DEVICES"),
     ),
     "placement and failover": (
@@ -145,7 +140,7 @@ SECTIONS: Final[Mapping[str, tuple[Option, ...]]] = {
                "succeeds"),
         Option("balance", "program.balance", "flag",
                help="allow rebalancing to move the program to a host with less load"),
-        Option("fence", "program.fence", "flag", since=3,
+        Option("fence", "program.fence", "flag", needs=f.SCHEDULING,
                help="power off an unresponsive host before the failover (STONITH); needs "
                "[fencing]"),
         Option("when-alone", "task.may_overlap", "switch", choices=("stop", "keep"),
@@ -153,34 +148,34 @@ SECTIONS: Final[Mapping[str, tuple[Option, ...]]] = {
                "it running at the risk that it runs twice (split brain)"),
     ),
     "networking": (
-        Option("port", "program.ports", "ports", "NAME=PORT", scope="both", since=3,
+        Option("port", "program.ports", "ports", "NAME=PORT", scope="both", needs=f.SCHEDULING,
                help="announce a port, such as http=8080; a container publishes "
                "[ADDRESS:]HOST[:INSIDE][/udp], such as http=8080:80, dns=127.0.0.1:53/udp or "
                "rtp=9000-9099/udp"),
-        Option("route", "program.routes", "routes", "NAME:PORT", scope="both", since=6,
+        Option("route", "program.routes", "routes", "NAME:PORT", scope="both", needs=f.ROUTES,
                help="publish this HTTP port by HTTPS under a host name, such as "
                "shop.example.org:8000; needs muster ingress enable"),
         Option("address", "task.address", "text", "A/P",
                help="floating IP (virtual IP) that follows the program, such as 192.0.2.100/24"),
     ),
     "replicated volume (not a backup)": (
-        Option("data", "task.data", "texts", "DIR", since=3,
+        Option("data", "task.data", "texts", "DIR", needs=f.GROUPS,
                help="replicate this directory, so that it fails over with the program; repeat for "
                "more directories ($MUSTER_DATA, $MUSTER_DATA_2 ...)"),
         Option("data-every", "data.every_s", "time", "T",
                help="replication interval (default: 30s, or 2s with btrfs)"),
-        Option("data-engine", "task.data_engine", choices=("files", "btrfs"), since=6,
+        Option("data-engine", "task.data_engine", choices=("files", "btrfs"), needs=f.BTRFS,
                help="files scans the directory for changes (default); btrfs keeps it in an image, "
                "and suits any number of files"),
-        Option("data-size", "data.size_bytes", "size", "SIZE", since=6, takes_float=True,
+        Option("data-size", "data.size_bytes", "size", "SIZE", needs=f.BTRFS, takes_float=True,
                help="size of the btrfs image, which each host with a replica preallocates; it can "
                "grow while the program runs"),
-        Option("data-keep", "data.keep", "retention", "N", since=6,
+        Option("data-keep", "data.keep", "retention", "N", needs=f.BTRFS,
                help="with btrfs, retain this many hourly and daily snapshots, such as 24h,7d"),
-        Option("data-treelog", "data.treelog", "flag", since=6,
+        Option("data-treelog", "data.treelog", "flag", needs=f.BTRFS,
                help="with btrfs, make fsync faster, for a database; after a power cut, a file that "
                "was just moved to another directory may have both names"),
-        Option("data-nocow", "data.nocow", "flag", since=6,
+        Option("data-nocow", "data.nocow", "flag", needs=f.BTRFS,
                help="with btrfs, overwrite files in place and without checksums (nodatacow); this "
                "cannot be changed later"),
         Option("data-replicas", "data.copies", "count", "N", old_key="data-copies",
@@ -204,13 +199,14 @@ SECTIONS: Final[Mapping[str, tuple[Option, ...]]] = {
         Option("health-failures", "health.failures", "count", "N", scope="both",
                help="restart after N failed checks in a row (default: 3)"),
         Option("health-start-period", "health.start_period_s", "time_or_zero", "T", scope="both",
-               since=5,
+               needs=f.STACKS,
                help="startup grace period, in which failed checks are ignored until one succeeds "
                "(default: 1m, or --healthy-within if that is longer)"),
-        Option("healthy-within", "program.healthy_within_s", "time", "T", since=5,
+        Option("healthy-within", "program.healthy_within_s", "time", "T", needs=f.ROLLOUTS,
                help="rollout deadline: a new version fails if an instance is not healthy by then "
                "(default: 5m)"),
-        Option("on-failure", "program.on_failure", "text", choices=("pause", "rollback"), since=5,
+        Option("on-failure", "program.on_failure", "text", choices=("pause", "rollback"),
+               needs=f.ROLLOUTS,
                help="if a new version fails, pause the rollout or roll back to the last good "
                "version (default: on_failure in [cluster])"),
     ),
@@ -220,61 +216,64 @@ SECTIONS: Final[Mapping[str, tuple[Option, ...]]] = {
         Option("zone", "program.zone", "text", "Z",
                help="time zone of the schedule (default: this machine's)"),
         Option("once", "task.once", "flag", scope="both", help="run a one-off job to completion"),
-        Option("at-boot", "program.at_boot", "flag", since=3,
+        Option("at-boot", "program.at_boot", "flag", needs=f.SCHEDULING,
                help="run the job once on each host after each boot"),
         Option("retry", "program.retry", "flag",
                help="retry the job if its host dies during the run"),
-        Option("time-limit", "task.limit_s", "time", "T", since=3,
+        Option("time-limit", "task.limit_s", "time", "T", needs=f.GROUPS,
                help="job timeout: stop a run after this time, such as 2h"),
-        Option("like-cron", "task.like_cron", "flag", since=5, late="refused",
+        Option("like-cron", "task.like_cron", "flag", needs=f.LIKE_CRON, late="refused",
                help="use cron's PATH and SHELL, and wait for the job's background processes"),
-        Option("random-delay", "program.delay_s", "time", "T", since=3,
+        Option("random-delay", "program.delay_s", "time", "T", needs=f.SCHEDULING,
                help="delay each run by a random time up to T (jitter)"),
-        Option("if-running", "program.waits", "switch", choices=("skip", "wait"), since=3,
+        Option("if-running", "program.waits", "switch", choices=("skip", "wait"),
+               needs=f.SCHEDULING,
                help="if runs would overlap, skip the new run (default), or wait for the previous "
                "one"),
     ),
     "alerts": (
-        Option("email-to", "program.email_to", "emails", "ADDRESS", since=3,
+        Option("email-to", "program.email_to", "emails", "ADDRESS", needs=f.SCHEDULING,
                help="e-mail failures and moves to this address instead of email_to in [alerts]; "
                "the mail server is smtp in [alerts], by default the leader's host"),
-        Option("target", "program.targets", "texts", "TARGET", since=5,
+        Option("target", "program.targets", "texts", "TARGET", needs=f.MODELS,
                help="service level objective (SLO) for an agent's calls, such as '99% in 100ms' "
                "or '1% errors'; a missed target is reported as a problem"),
     ),
     "containers (Podman)": (
-        Option("image", "container.image", "text", "IMAGE", scope="both", since=3,
+        Option("image", "container.image", "text", "IMAGE", scope="both", needs=f.GROUPS,
                help="run this container image; an optional COMMAND runs inside it"),
         Option("volume", "container.volumes", "texts", "V", scope="both", podman="--volume",
                help="mount, such as /srv/shop:/data; --volume alone replicates nothing, so add "
                "--data for files that must fail over"),
         Option("network", "container.network", "text", "N", scope="both", podman="--network",
                help="container network, such as host"),
-        Option("entrypoint", "container.entrypoint", "entrypoint", "WORDS", scope="both", since=5,
+        Option("entrypoint", "container.entrypoint", "entrypoint", "WORDS", scope="both",
+               needs=f.STACKS,
                help="override the image's entrypoint and command, such as '/bin/sh -c'; '[]' for "
                "none"),
-        Option("hostname", "container.hostname", "text", "NAME", scope="both", since=5,
+        Option("hostname", "container.hostname", "text", "NAME", scope="both", needs=f.STACKS,
                podman="--hostname", help="hostname inside the container"),
-        Option("init", "container.init", "flag", scope="both", since=5, podman="--init",
+        Option("init", "container.init", "flag", scope="both", needs=f.STACKS, podman="--init",
                help="run an init as PID 1, which forwards signals and reaps zombies"),
-        Option("stop-signal", "container.stop_signal", "text", "SIGNAL", scope="both", since=5,
-               help="stop signal, such as SIGINT (default: the image's)"),
-        Option("shm-size", "container.shm_bytes", "size", "SIZE", scope="both", since=5,
+        Option("stop-signal", "container.stop_signal", "text", "SIGNAL", scope="both",
+               needs=f.STACKS, help="stop signal, such as SIGINT (default: the image's)"),
+        Option("shm-size", "container.shm_bytes", "size", "SIZE", scope="both", needs=f.STACKS,
                podman="--shm-size", help="size of /dev/shm, such as 256M"),
-        Option("tmpfs", "container.tmpfs", "texts", "PATH", scope="both", since=5, podman="--tmpfs",
-               help="mount a tmpfs, such as /tmp or /tmp:size=64m"),
-        Option("read-only", "container.read_only", "flag", scope="both", since=5,
+        Option("tmpfs", "container.tmpfs", "texts", "PATH", scope="both", needs=f.STACKS,
+               podman="--tmpfs", help="mount a tmpfs, such as /tmp or /tmp:size=64m"),
+        Option("read-only", "container.read_only", "flag", scope="both", needs=f.STACKS,
                podman="--read-only", help="make the root file system read-only"),
-        Option("cap-add", "container.cap_add", "texts", "CAP", scope="both", since=5,
+        Option("cap-add", "container.cap_add", "texts", "CAP", scope="both", needs=f.STACKS,
                podman="--cap-add",
                help="add a capability, such as NET_ADMIN, if the host allows it"),
-        Option("cap-drop", "container.cap_drop", "texts", "CAP", scope="both", since=5,
+        Option("cap-drop", "container.cap_drop", "texts", "CAP", scope="both", needs=f.STACKS,
                podman="--cap-drop", help="drop a capability, or ALL"),
         Option("security-opt", "container.security_options", "texts", "OPTION", scope="both",
-               since=5, podman="--security-opt", help="security option, such as no-new-privileges"),
-        Option("pids-limit", "container.pids_max", "positive", "N", scope="both", since=5,
+               needs=f.STACKS, podman="--security-opt",
+               help="security option, such as no-new-privileges"),
+        Option("pids-limit", "container.pids_max", "positive", "N", scope="both", needs=f.STACKS,
                podman="--pids-limit", help="maximum number of processes and threads"),
-        Option("ulimit", "container.ulimits", "texts", "LIMIT", scope="both", since=5,
+        Option("ulimit", "container.ulimits", "texts", "LIMIT", scope="both", needs=f.STACKS,
                podman="--ulimit", help="set a ulimit, such as nofile=1024:2048"),
     ),
     "Python agents, dependencies and process pools": (
@@ -282,16 +281,16 @@ SECTIONS: Final[Mapping[str, tuple[Option, ...]]] = {
                help="run an agent by its module and class name"),
         Option("keyed", "agent.keyed", "flag",
                help="required if an agent class that is installed on the hosts has `keyed = True`"),
-        Option("start-within", "task.start_within_s", "time", "T", since=5, late="refused",
+        Option("start-within", "task.start_within_s", "time", "T", needs=f.MODELS, late="refused",
                takes_float=True,
                help="startup timeout for importing an agent and loading its resources (default: "
                "10m)"),
         Option("python", "agent.python", "text", "PATH",
                help="Python interpreter for an agent; with --deps, a version such as 3.12"),
-        Option("deps", "task.deps", "flag", since=5,
+        Option("deps", "task.deps", "flag", needs=f.MODELS,
                help="upload an agent, script or --project, and install its dependencies from a "
                "PEP 723 header, uv.lock, pyproject.toml or requirements.txt"),
-        Option("project", "deps.project", "text", "DIR", since=5,
+        Option("project", "deps.project", "text", "DIR", needs=f.MODELS,
                help="with --deps: upload this directory, and run COMMAND in it"),
         Option("pool", "", "text", "DIR", late="passed",
                help="run a process pool for cluster.executor on each host, with this directory or "
@@ -305,13 +304,13 @@ SECTIONS: Final[Mapping[str, tuple[Option, ...]]] = {
 RUN_OPTIONS: Final = tuple(option for section in SECTIONS.values() for option in section)
 
 TABLE_OPTIONS: Final = (
-    Option("name", "task.name", scope="member", since=5),
+    Option("name", "task.name", scope="member", needs=f.STACKS),
     Option("command", "task.command", "words", scope="both"),
     *RUN_OPTIONS,
-    Option("alias", "container.aliases", "texts", scope="member", since=5),
-    Option("restart", "task.restarts_alone", "switch", scope="member", since=5,
+    Option("alias", "container.aliases", "texts", scope="member", needs=f.STACKS),
+    Option("restart", "task.restarts_alone", "switch", scope="member", needs=f.STACKS,
            choices=("group", "alone", "on-failure", "no")),
-    Option("await-health", "task.awaits_health", "flag", scope="member", since=5),
+    Option("await-health", "task.awaits_health", "flag", scope="member", needs=f.STACKS),
     # `muster export` writes these, so that its output needs no other file and starts nothing.
     Option("inline-file", "", "files", scope="both"),
     Option("stored-code", "", "digest"),
@@ -324,81 +323,31 @@ TABLE_OPTIONS: Final = (
 ROWS: Final = (
     *TABLE_OPTIONS,
     # These fields follow from other options. The key is their name in messages.
-    Option("members", "task.members", since=3),
-    Option("image", "task.container", since=3),
-    Option("network", "task.has_network", "switch", choices=("", "private"), since=5),
-    Option("more data", "task.more_data", "texts", since=5),
+    Option("members", "task.members", needs=f.GROUPS),
+    Option("image", "task.container", needs=f.GROUPS),
+    Option("network", "task.has_network", "switch", choices=("", "private"), needs=f.STACKS),
+    Option("more data", "task.more_data", "texts", needs=f.VOLUME_MOVES),
     Option("port (published)", "container.publish", "texts"),
-    Option("restart", "task.restart", since=6),
-    Option("health", "health.from_image", since=6),
+    Option("restart", "task.restart", needs=f.MEMBERS),
+    Option("health", "health.from_image", needs=f.IMAGE_HEALTH),
     Option("class", "agent.kind"),
     Option("code", "agent.digest"),
     Option("deps", "deps.lock"),
     # The daemon sets these fields, so they never count as a user's change.
     *(Option("", f"program.{field}") for field in ("version", "number", "secrets_id", "is_wanted")),
     *(Option("", f"program.{field}") for field in ("declared_wall", "asked_wall")),
-    Option("", "program.alike_since", since=3),
+    Option("", "program.alike_since", needs=f.SCHEDULING),
     *(Option("", f"program.{field}") for field in ("in_place_since", "member_restarts")),
     Option("", "program.secret_origins"),
-    Option("", "task.not_as_root", since=5),
+    Option("", "task.not_as_root", needs=f.ACCESS),
     Option("", "container.routed"),
-    Option("", "task.blobs", since=6),
+    Option("", "task.blobs", needs=f.BLOBS),
 )
 
 BY_PATH: Final = {option.path: option for option in ROWS if option.path}
-
-_VERSIONED: Final = tuple(option for option in ROWS if option.since)
-_AFTER_STACKS: Final = tuple(option for option in ROWS if option.since > STACKS_SINCE)
 
 
 def option_of(field: str) -> str:
     """The name under which users know a field of a program or of one of its parts."""
     keys = (option.key for option in ROWS if option.field == field and option.key)
     return next(keys, field.replace("_", "-"))
-
-
-def needed_versions(program: Program) -> dict[int, str]:
-    """The cluster versions that a program needs, each with one feature that needs it."""
-    if program.on_failure == "pause":  # this is stored as the default
-        program = replace(program, on_failure="")
-    task = program.task
-    needed: dict[int, str] = {}
-    if task.blobs and not any(each.artifacts for each in (task, *task.members)):
-        needed[BY_PATH["task.blobs"].since] = "code of more than 256 KiB"
-    for option in _in_use(program, _VERSIONED):
-        name = f"--{option.key}" if option.help else f"`{option.key or option.field}`"
-        needed.setdefault(option.since, name)
-    if program.has_many_agents or program.is_paused:
-        needed.setdefault(GROUPS_SINCE, "this program")
-    if any(task.data or member.once for member in task.members):
-        needed.setdefault(STACKS_SINCE, "a group with `data` or `once`")
-    if task.has_member_secrets:
-        needed.setdefault(MEMBERS_SINCE, "a member's `secret`")
-    if _mixes_networks(task):
-        needed.setdefault(MEMBERS_SINCE, "a member outside its group's `network`")
-    if task.command == records.INGRESS_COMMAND:
-        needed.setdefault(ROUTES_SINCE, "the ingress")
-    return needed
-
-
-def _mixes_networks(task: Task) -> bool:
-    containers = (each.container for each in task.members)
-    return task.has_network and any(each and each.network for each in containers)
-
-
-def is_too_new(program: Program, worker_version: int) -> bool:
-    """Whether a worker would drop an option that was added after `STACKS_SINCE`."""
-    task = program.task
-    if worker_version < MEMBERS_SINCE and (task.has_member_secrets or _mixes_networks(task)):
-        return True
-    if program.task.command == records.INGRESS_COMMAND and worker_version < ROUTES_SINCE:
-        return True
-    unknown = tuple(option for option in _AFTER_STACKS if option.since > worker_version)
-    return any(_in_use(program, unknown))
-
-
-def _in_use(program: Program, options: tuple[Option, ...]) -> Iterator[Option]:
-    parts = (program, *(Program(task=member) for member in program.task.members))
-    for option in options:
-        if any(option.value_in(each) is not None for each in parts):
-            yield option

@@ -22,6 +22,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from muster_protocol.base import features
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.limits import FRAME_BYTES_MAX
 from muster_protocol.programs.exchange import (
@@ -40,9 +41,6 @@ from muster_protocol.programs.records import Task
 NEW_BYTES_MAX: Final = FRAME_BYTES_MAX // 2
 """The size of all orders about instances and programs that are new to the worker. The other half is
 for the instances that it has: ten thousand of them."""
-
-CHANGES_SINCE: Final = 6
-"""From this version on, a reply may list only the orders that have changed."""
 
 RECENT_MAX: Final = 8
 """How many lists of orders both sides remember. A reply refers to the list that the worker had when
@@ -101,7 +99,8 @@ class RecentOrders:
         self, reply: RenewalReply, renew: WorkerRenewal, *, cluster_version: int
     ) -> RenewalReply:
         """On the leader: the reply with changes in place of its orders, if these are fewer."""
-        if reply.orders is None or min(cluster_version, renew.version) < CHANGES_SINCE:
+        is_enabled = features.ORDER_CHANGES.in_cluster(cluster_version)
+        if reply.orders is None or not (is_enabled and renew.knows(features.ORDER_CHANGES)):
             return reply
         base = self._lists.get(renew.orders_tag)
         orders = _by_key(reply.orders)

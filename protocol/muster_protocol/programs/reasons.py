@@ -19,10 +19,6 @@ import msgspec
 
 from muster_protocol.errors import LocalError
 
-CAUSES_SINCE: Final = 6
-CAUSES_SINCE_MINOR: Final = 5
-"""Records have causes from this cluster version on, and results from this control protocol on."""
-
 
 class Code(enum.StrEnum):
     """The values are stored, sent and shown to scripts, so they never change."""

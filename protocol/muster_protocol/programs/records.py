@@ -66,11 +66,6 @@ ALLOCATIONS: Final = "\0places/"
 UPDATES: Final = "\0updates/"
 HISTORY: Final = "\0history/"
 ROLLOUTS: Final = "\0rollouts/"
-ROLLOUTS_SINCE: Final = 5
-"""The cluster version from which on programs have a history, and new versions a trial."""
-
-OWN_GRANTS_SINCE: Final = 6
-"""The cluster version from which on an instance keeps the grants of its version."""
 
 SESSIONS: Final = "\0sessions/"
 DRAINS: Final = "\0drains/"
@@ -80,9 +75,6 @@ CODE: Final = "\0code/"
 STATES: Final = "\0states/"
 ENTRIES: Final = "\0entries/"
 SAVED_BY_AGENTS: Final = (STATES, ENTRIES)
-ENTRIES_SINCE: Final = 3
-"""The cluster version from which on agents may have entries. An older release would run an agent
-without them."""
 
 BEFORE: Final = "\0before/"
 UNDO: Final = "\0undo/"
@@ -127,7 +119,6 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 START_GRACE_S: Final = 60.0
 """The default of `Health.start_period_s`."""
-
 
 IMPORT_TIMEOUT_S: Final = 600.0
 """The default of `Task.start_within_s`. A large model takes minutes to load."""
@@ -203,7 +194,6 @@ LIVE: Final = 2**53 - 1
 
 NO_MARK: Final = VolumeVersion()
 """Of a directory that somebody else has made."""
-
 
 BTRFS_INTERVAL_S: Final = 2.0
 """The default of `--data-every` with btrfs."""
@@ -704,9 +694,9 @@ class Allocation(Record, frozen=True, kw_only=True):
     gpus: UInt = 0
     """How many GPUs it holds, or held. Its program may need another number by now."""
     may: tuple[str, ...] = ()
-    """The grants of the version that it runs, from `OWN_GRANTS_SINCE` on."""
+    """The grants of the version that it runs, from `features.OWN_GRANTS` on."""
     ports: tuple[str, ...] = ()
-    """The `claimed_ports` of that version, from `PORTS_SINCE` on."""
+    """The `claimed_ports` of that version, from `features.PORTS` on."""
 
 
 class Update(Record, frozen=True, kw_only=True):
@@ -827,7 +817,7 @@ def update_key(name: str, slot: str) -> str:
 
 
 def secret_key(name: str, file: str, secrets_id: str = "") -> str:
-    """The key of a program's secret file. Before `ROLLOUTS_SINCE`, there is no `secrets_id`, and a
+    """The key of a program's secret file. Before version 5, there is no `secrets_id`, and a
     new file replaces the old one."""
     return f"{SECRETS}{name}/{secrets_id}/{file}" if secrets_id else f"{SECRETS}{name}/{file}"
 

@@ -1,7 +1,7 @@
 """Finds the codes in the texts of releases up to 0.4.0. No other module parses a reason.
 
 A text comes without its cause if such a release has written or relayed it, or if it was stored
-before `CAUSES_SINCE`. Each kind of field has its own patterns, and the first match counts. They are
+before version 6. Each kind of field has its own patterns, and the first match counts. They are
 a frozen copy of the released wording: do not change them with `wording`, and add no new reasons.
 """
 

@@ -12,9 +12,10 @@ from typing import Final
 
 import msgspec
 
+from muster_protocol.base import features
 from muster_protocol.programs.artifacts import needs_preparation
-from muster_protocol.programs.options import STACKS_SINCE, is_too_new
 from muster_protocol.programs.records import Program, StoredRecord, Task
+from muster_protocol.programs.requirements import is_too_new
 from muster_protocol.programs.workloads import (
     is_agent,
 )
@@ -80,7 +81,7 @@ class Checks:
         """The programs that this worker checks. A check imports an agent and installs packages, so
         that is left to the hosts that may run it, and ends when somebody stops it."""
         names = [name for name in {**self._standby.until, **self.since} if name in stored.programs]
-        if worker.renew.version >= STACKS_SINCE:
+        if worker.renew.knows(features.MODELS):
             names += filter(self.is_only_build, self._to_build(stored))
         if not names:
             return []
@@ -146,7 +147,7 @@ def checked_task(program: Program, worker: ReportedWorker, host_name: str) -> Ta
 
 def _never_runs(program: Program, worker: ReportedWorker, host_name: str) -> bool:
     is_excluded = bool(mismatch(program, host_name, worker.renew.facts.labels))
-    return is_excluded or is_too_new(program, worker.renew.version)
+    return is_excluded or is_too_new(program, worker.renew.known_version)
 
 
 def _is_built_ahead(program: Program) -> bool:

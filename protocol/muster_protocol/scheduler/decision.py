@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Container, Mapping
 from typing import Protocol
 
+from muster_protocol.base import features
 from muster_protocol.programs.conditions import (
     Condition,
     condition_of,
 )
 from muster_protocol.programs.exchange import InstanceState
-from muster_protocol.programs.reasons import CAUSES_SINCE, Cause, Reason, cause_of
+from muster_protocol.programs.reasons import Cause, Reason, cause_of
 from muster_protocol.programs.records import (
     MOVES,
     PROGRAMS,
@@ -161,7 +162,7 @@ class Decision:
 
     def stored_cause(self, reason: Reason) -> Cause | None:
         """The cause for a record. It is None until all members know that field."""
-        return cause_of(reason) if self.cluster_version >= CAUSES_SINCE else None
+        return cause_of(reason) if features.CAUSES.in_cluster(self.cluster_version) else None
 
     def signal(
         self, signal_type: str, instance: InstanceKey, allocation: Allocation, **fields: object

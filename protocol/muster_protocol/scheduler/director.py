@@ -17,6 +17,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from muster_protocol.base import features
 from muster_protocol.programs.exchange import (
     CheckProgram,
     DataOrder,
@@ -29,7 +30,6 @@ from muster_protocol.programs.exchange import (
     digest_of,
 )
 from muster_protocol.programs.failover import EXTENDED_TIMEOUT_S
-from muster_protocol.programs.images import DIGESTS_SINCE
 from muster_protocol.programs.members import digests_of
 from muster_protocol.programs.reasons import Reason
 from muster_protocol.programs.records import (
@@ -394,7 +394,7 @@ class Director:
     def _pins(self, stored: StoredPrograms, decision: Decision) -> list[PlannedChange]:
         """The changes that store digests. A new leader first gives the hosts time to report."""
         now = decision.now
-        if decision.cluster_version < DIGESTS_SINCE:
+        if not features.DIGESTS.in_cluster(decision.cluster_version):
             return []
         self._images.update(stored, self._open_workers(stored).values(), self._names, now=now)
         pins = self._images.pins(now=now) if decision.may_assign else {}

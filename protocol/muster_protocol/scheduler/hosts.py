@@ -10,19 +10,12 @@ from datetime import datetime
 
 from msgspec.structs import replace
 
-from muster_protocol.programs.exchange import (
-    VOLUMES_SINCE,
-    Fit,
-    HostData,
-    HostFacts,
-    HostLoad,
-    Phase,
-)
-from muster_protocol.programs.host_ports import PORTS_SINCE, binds_its_address
-from muster_protocol.programs.images import DIGESTS_SINCE, is_pinned, is_unresolved
-from muster_protocol.programs.options import is_too_new
+from muster_protocol.base import features
+from muster_protocol.programs.exchange import Fit, HostData, HostFacts, HostLoad, Phase
+from muster_protocol.programs.images import is_unresolved
 from muster_protocol.programs.reasons import Code, Reason, code_of
 from muster_protocol.programs.records import Allocation, Drain, Program, StoredRecord
+from muster_protocol.programs.requirements import is_too_new
 from muster_protocol.programs.wording import say
 from muster_protocol.scheduler.capacity import Memory, Shortage
 from muster_protocol.scheduler.gpus import GpuUsage
@@ -49,15 +42,6 @@ def is_drained(worker: ReportedWorker, drains: Mapping[str, StoredRecord[Drain]]
     renew = worker.renew
     drain = drains.get(worker.node)
     return renew.is_leaving or (drain is not None and drain.record.boot in ("", renew.facts.boot))
-
-
-def _has_new_fields(program: Program) -> bool:
-    """Whether a worker from before `VOLUMES_SINCE` would drop a part of this program. It would also
-    give a version on trial its address at once."""
-    task = program.task
-    withholds_address = program.on_failure == "rollback" and task.data and task.address
-    has_options = task.has_stack_options or program.has_access_options or program.has_model_options
-    return bool(task.more_data or task.start_within_s or withholds_address or has_options)
 
 
 class Hosts:
@@ -335,8 +319,8 @@ class Hosts:
         return (name, program.version) not in entry[1].answers.of
 
     def is_older(self, node: NodeId) -> bool:
-        """Whether this host's worker has a release from before `VOLUMES_SINCE`."""
-        return self._by_node[node][1].renew.version < VOLUMES_SINCE
+        """Whether this host's worker is too old to move the volume of a stopped program."""
+        return not self._by_node[node][1].renew.knows(features.VOLUME_MOVES)
 
     def must_check(self, name: str, program: Program) -> bool:
         """Whether some host has not checked yet if it can run this program."""
@@ -416,17 +400,11 @@ class Hosts:
             fit = None
         if fit is not None and fit.is_unresolved and not is_unresolved(program.task):
             fit = None
-        is_older = program.needs_new_worker and renew.data is None
-        is_older = is_older or is_too_new(program, renew.version)
-        if renew.version < PORTS_SINCE and program.data and program.on_failure == "rollback":
-            is_older = is_older or binds_its_address(program.task)
-        if fit is not None and renew.version < DIGESTS_SINCE:  # it has checked only the tags
-            is_older = is_older or is_pinned(program.task)
-            if is_unresolved(program.task):
-                pulling = say(Code.PULLING)
-                fit = Fit(name, program.version, pulling.text, cause=pulling.cause)
-        if fit is not None and (is_older or (self.is_older(node) and _has_new_fields(program))):
+        if fit is not None and is_too_new(program, renew.known_version):
             fit = Fit(name, program.version, "its muster-worker is older: restart it")
+        elif fit is not None and not renew.knows(features.DIGESTS) and is_unresolved(program.task):
+            pulling = say(Code.PULLING)  # it has checked only the tags
+            fit = Fit(name, program.version, pulling.text, cause=pulling.cause)
         return CandidateHost(
             node=node,
             name=self.name(node),

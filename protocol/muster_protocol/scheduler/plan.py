@@ -17,17 +17,12 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from muster_protocol.base import features
 from muster_protocol.programs.addresses import address_conflicts
 from muster_protocol.programs.exchange import InstanceState, Phase
-from muster_protocol.programs.host_ports import PORTS_SINCE, claimed_ports
+from muster_protocol.programs.host_ports import claimed_ports
 from muster_protocol.programs.reasons import Code, Reason, code_of
-from muster_protocol.programs.records import (
-    OWN_GRANTS_SINCE,
-    SAVED_BY_AGENTS,
-    Allocation,
-    InstanceEnd,
-    StoredRecord,
-)
+from muster_protocol.programs.records import SAVED_BY_AGENTS, Allocation, InstanceEnd, StoredRecord
 from muster_protocol.programs.wording import say
 from muster_protocol.scheduler import instances, placement, rollout
 from muster_protocol.scheduler.changes import ClusterSignal, PlannedChange
@@ -310,9 +305,9 @@ class Plan:
         after = kind.assigned(
             allocation, session, choice.node, decision.wall, self._hosts.boot_id(slot)
         )
-        if decision.cluster_version >= OWN_GRANTS_SINCE:
+        if features.OWN_GRANTS.in_cluster(decision.cluster_version):
             after = replace(after, may=kind.program.task.may)
-        if decision.cluster_version >= PORTS_SINCE:
+        if features.PORTS.in_cluster(decision.cluster_version):
             after = replace(after, ports=claimed_ports(kind.program))
         after = decision.fencing.marked(kind.program, after, session)
         for constraint in self._constraints[name]:

@@ -24,10 +24,10 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from muster_protocol.base import features
 from muster_protocol.programs import rollouts
 from muster_protocol.programs.conditions import condition_of, serves
 from muster_protocol.programs.exchange import InstanceState, MemberPhase, Phase
-from muster_protocol.programs.options import MEMBERS_SINCE
 from muster_protocol.programs.reasons import (
     FAILED_LOADS,
     LOADS,
@@ -41,7 +41,6 @@ from muster_protocol.programs.reasons import (
 from muster_protocol.programs.records import (
     PROGRAMS,
     ROLLOUTS,
-    ROLLOUTS_SINCE,
     START_GRACE_S,
     InstanceEnd,
     Program,
@@ -95,7 +94,7 @@ class Trials:
     @property
     def are_on(self) -> bool:
         """Whether all members know the records."""
-        return self.cluster_version() >= ROLLOUTS_SINCE
+        return features.ROLLOUTS.in_cluster(self.cluster_version())
 
     def rollouts(self, stored: StoredPrograms) -> dict[str, Rollout]:
         """The rollouts of these programs; none before all members know the records."""
@@ -386,7 +385,8 @@ class _Trial:
         allocation = self.decision.allocation(instance)
         has_ended = allocation.ended is not None and allocation.ended.epoch == epoch
         state = self.decision.state(instance)
-        members = state.members if state and self.decision.cluster_version >= MEMBERS_SINCE else ()
+        knows_members = features.MEMBERS.in_cluster(self.decision.cluster_version)
+        members = state.members if state and knows_members else ()
         return Failure(
             number=self.program.number,
             why=str(reason),

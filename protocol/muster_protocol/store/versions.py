@@ -16,22 +16,7 @@ not know:
 * A release that finds a higher version than it knows, in the log or in a snapshot, ends at once.
 
 Until the version is raised, every node can return to the previous release. So the operator may hold
-it back.
-
-Additions of each version:
-
-  0  the first
-  1  `Raise`, `DeletePrefix`
-  2  `Transaction`, `Renew`, `EndLease`
-  3  fields of `Program`: see `programs.options`; entries of agents
-  4  the Raft frame `Awaiting`, which a node sends to each peer whose hello names this version
-  5  `store.reserve`; the report of an unreachable leader; `Purpose.MESH`;
-     `Task.more_data`: several directories in a volume; `Task.start_within_s`;
-     `Task.like_cron`; `Program.has_stack_options`; the history and the trial of versions;
-     `Program.has_model_options`; the traces of planned actions and jobs
-  6  the digests of images (`programs.images`); `Place.may`; `Task.data_engine`;
-     heartbeats and extended leases (`programs.failover`); `OrderChanges` (`programs.orders`);
-     `BulkTransaction`, and log entries up to `LOG_ENTRY_BYTES_MAX`
+it back. `base.features` lists what each version has added.
 
 etcd and CockroachDB also use the minimum of all versions, but etcd cannot hold it back.
 """
@@ -43,6 +28,7 @@ from typing import Final
 
 import msgspec
 
+from muster_protocol.base import features
 from muster_protocol.base.wire.hello import MINOR_MAX
 from muster_protocol.errors import LocalError
 from muster_protocol.store import commands
@@ -50,15 +36,15 @@ from muster_protocol.store import commands
 NEWEST: Final = MINOR_MAX
 """The newest version that this release knows."""
 
-REQUIRED: Final[Mapping[type, int]] = {
-    commands.Raise: 1,
-    commands.DeletePrefix: 1,
-    commands.Transaction: 2,
-    commands.Renew: 2,
-    commands.EndLease: 2,
-    commands.BulkTransaction: 6,
+REQUIRED: Final[Mapping[type, features.Feature]] = {
+    commands.Raise: features.UPGRADES,
+    commands.DeletePrefix: features.UPGRADES,
+    commands.Transaction: features.TRANSACTIONS,
+    commands.Renew: features.TRANSACTIONS,
+    commands.EndLease: features.TRANSACTIONS,
+    commands.BulkTransaction: features.BULK_SAVES,
 }
-"""The version that added each operation, without those of version 0. The leader checks separately,
+"""The feature that added each operation, without those of version 0. The leader checks separately,
 before it proposes `Raise`, that all members know it."""
 
 
@@ -76,10 +62,10 @@ class MemberVersion(msgspec.Struct, frozen=True):
 
 def why_not_yet(operation: commands.Operation, version: int) -> str:
     """Why a cluster of this version refuses the operation; "" if it accepts it."""
-    required = REQUIRED.get(type(operation), 0)
-    if version >= required or isinstance(operation, commands.Raise):
+    required = REQUIRED.get(type(operation))
+    if required is None or required.in_cluster(version) or isinstance(operation, commands.Raise):
         return ""
-    return f"this needs cluster version {required}, but the cluster uses version {version}"
+    return required.refusal(version)
 
 
 def upgrade_blockers(wanted: int, speakers: Iterable[MemberVersion]) -> tuple[str, ...]:

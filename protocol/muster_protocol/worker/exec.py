@@ -20,9 +20,6 @@ import msgspec
 
 from muster_protocol.base.wire.framing import Decoder
 
-EXEC_SINCE: Final = 6
-"""The cluster version from which all daemons pass these messages on."""
-
 CHUNK_BYTES: Final = 64 * 1024
 """The capacity of a pipe."""
 

@@ -18,9 +18,10 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from muster_protocol.base import features
 from muster_protocol.effects import Effect
 from muster_protocol.programs import declare, exchange, rollouts
-from muster_protocol.programs.records import ROLLOUTS_SINCE, Health, Program
+from muster_protocol.programs.records import Health, Program
 from muster_protocol.store.commands import Command, StoreResult
 from muster_protocol.worker.machine import WorkerMachine
 from muster_simulator.checkers.violated import Violated
@@ -84,7 +85,7 @@ class RolloutsCluster(VolumesCluster):
         """The writes of each epoch that no client could reach."""
         self._hand_overs: dict[WorkerMachine, tuple[exchange.CheckProgram, ...]] = {}
         super().__init__(*args, **options)
-        self.registry.version = ROLLOUTS_SINCE
+        self.registry.version = features.ROLLOUTS.cluster_version
         self.failing = 0.0
 
     # --- the programs -------------------------------------------------------------------------

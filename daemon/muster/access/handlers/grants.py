@@ -15,8 +15,9 @@ from muster.control.requests import Caller, Handlers
 from muster.store.access import StoreAccess
 from muster.store.handlers.stored_records import NEW, StoredRecords, until_cluster_version
 from muster_protocol.access.rights import Rights
-from muster_protocol.access.table import ACCESS, ACCESS_SINCE, TABLES, AccessTable, Entry, grants_of
+from muster_protocol.access.table import ACCESS, TABLES, AccessTable, Entry, grants_of
 from muster_protocol.access.tokens import PROGRAM_TOKEN_FILE, SECRET_BYTES, Token
+from muster_protocol.base import features
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.control import access as a
 from muster_protocol.control.bases import DoneResult, NoParams
@@ -134,10 +135,9 @@ class AccessHandlers(Handlers[StoreAccess]):
         return result
 
     async def _require_version(self) -> None:
-        await until_cluster_version(self._node, ACCESS_SINCE)
-        if 0 < (in_use := self._node.cluster_version()) < ACCESS_SINCE:
-            reason = f"this needs cluster version {ACCESS_SINCE}, but the cluster uses {in_use}"
-            raise Refused("unsupported", f"{reason}: see muster upgrade")
+        await until_cluster_version(self._node, features.ACCESS)
+        if (in_use := self._node.cluster_version()) and not features.ACCESS.in_cluster(in_use):
+            raise Refused("unsupported", f"{features.ACCESS.refusal(in_use)}: see muster upgrade")
 
     async def _update(self, change: Callable[[AccessTable], AccessTable]) -> AccessTable:
         records = StoredRecords(self._node)

@@ -16,8 +16,8 @@ from muster.agents.handlers.states import forget_while_stopped
 from muster.control.requests import Handlers, PendingRequest
 from muster_protocol.agents import chunks, link, trace_context
 from muster_protocol.agents.planned import FORGET, RETRY
+from muster_protocol.base import features
 from muster_protocol.base.wire.framing import CannotEncode, encoded
-from muster_protocol.blobs.messages import BLOBS_SINCE
 from muster_protocol.control import programs as p
 from muster_protocol.errors import OutcomeUnknown, Refused
 
@@ -40,7 +40,7 @@ class AgentHandlers(Handlers[AgentHandlerContext]):
 
     def _begin_calls(self, calling: AgentCaller | None, asks: Sequence[PendingRequest]) -> None:
         now = self._clock.now()
-        has_blobs = calling is not None and calling.has_version(BLOBS_SINCE)
+        has_blobs = calling is not None and calling.has_version(features.BLOBS)
         for ask in asks:
             params: p.AgentCallParams = ask.params
             try:

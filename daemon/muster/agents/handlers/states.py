@@ -23,6 +23,7 @@ from muster_protocol.agents.planned import (
     without,
 )
 from muster_protocol.agents.state import APARTS, SAVED_STATES, STATE_BYTES_MAX, SavedState
+from muster_protocol.base import features
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.control import programs as p
 from muster_protocol.control.bases import DoneResult
@@ -33,7 +34,6 @@ from muster_protocol.programs.records import (
     APART,
     DECODERS,
     ENTRIES,
-    ENTRIES_SINCE,
     STATES,
     Program,
     allocation_key,
@@ -119,7 +119,7 @@ class StateHandlers(Handlers[AgentHandlerContext]):
 
         async def change(program: Program) -> Program:
             await records.write(STATES + agent, None)
-            if self._node.cluster_version() >= ENTRIES_SINCE:
+            if features.ENTRIES.in_cluster(self._node.cluster_version()):
                 await records.delete_prefix(entries_of(agent))
             if program.has_many_agents and not key:
                 for prefix in (STATES, ENTRIES):

@@ -16,6 +16,7 @@ from muster.scheduler.handlers.unfinished_restores import RESTORING, marker
 from muster.scheduler.handlers.versions import Versions
 from muster.store.handlers.stored_records import StoredRecords, as_error, until_cluster_version
 from muster_protocol.agents.state import SAVED_STATES
+from muster_protocol.base import features
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.control import backups as b
 from muster_protocol.control.bases import DoneResult
@@ -38,7 +39,7 @@ class RestoreHandlers(Handlers[ProgramHandlerContext]):
 
     async def restore_begin(self, params: b.RestoreBeginParams, caller: Caller) -> DoneResult:
         name = params.name
-        await until_cluster_version(self._node, b.SMALL_RESTORES_SINCE)
+        await until_cluster_version(self._node, features.SMALL_RESTORES)
         records = StoredRecords(self._node)
         versions = Versions(self._node, records, name)
         while await versions.read() is None:  # again if somebody else was faster

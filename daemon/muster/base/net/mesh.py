@@ -9,7 +9,7 @@ stream costs both a TLS handshake. So a node dials `DIALS_MAX` members at a time
 handshake finish, and retries with exponential backoff and jitter.
 
 **Channels.** A frame begins with two bytes: its `Kind`, and its channel's index in `CHANNELS`.
-`member_streams` opens and closes the channels. A release before `SINCE_VERSION` knows no channels,
+`member_streams` opens and closes the channels. A release before `features.MESH` knows no channels,
 and gets one stream for each purpose.
 """
 
@@ -27,6 +27,7 @@ import trio
 from muster.base.net.peers import CONNECTION_ERRORS, serving
 from muster.base.polling import next_poll
 from muster_protocol.backoff import ExponentialBackoff
+from muster_protocol.base import features
 from muster_protocol.base.wire.hello import Purpose
 from muster_protocol.errors import RemoteError
 from muster_protocol.types import Address, NodeId
@@ -35,9 +36,6 @@ if TYPE_CHECKING:
     from muster.base.net.peers import PeerConnection, PeerStreams
     from muster.base.world import World
     from muster_protocol.membership.member import MemberView
-
-SINCE_VERSION: Final = 5
-"""The first minor version that knows `Purpose.MESH`."""
 
 CHANNELS: Final = (Purpose.SIGNALS, Purpose.SHARED)
 
@@ -193,7 +191,9 @@ class Mesh:
     def _wanted(self) -> dict[_Key, Address]:
         """The streams that the users need."""
         newer = {
-            member.id for member in self._others() if member.meta.protocol_max >= SINCE_VERSION
+            member.id
+            for member in self._others()
+            if features.MESH.in_peer(member.meta.protocol_max)
         }
         # The hello of a stream is newer than what gossip says of a member that has just upgraded.
         newer |= {stream.node for stream in self._streams.values() if stream.has_channels}

@@ -11,12 +11,12 @@ from msgspec.structs import replace
 
 from muster.blobs.durable.ports import DurableContext
 from muster.control.requests import Caller, Handlers
-from muster.store.handlers.stored_records import StoredRecords, as_error, until_cluster_version
+from muster.store.handlers.stored_records import StoredRecords, as_error, require_feature
 from muster_protocol.access.rights import refusal
+from muster_protocol.base import features
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.blobs.durable import records as r
 from muster_protocol.blobs.durable.copies import HostRequest
-from muster_protocol.blobs.messages import BLOBS_SINCE
 from muster_protocol.control import durable as d
 from muster_protocol.control.bases import DoneResult
 from muster_protocol.errors import Refused, UsageError
@@ -46,10 +46,7 @@ class DurableHandlers(Handlers[DurableHandlerContext]):
         After the stream has ended, the lease expires."""
         if params.name == r.ALL_OWNERS and not caller.usable.is_admin:
             raise refusal(caller.who, caller.usable, "admin")
-        await until_cluster_version(self._node, BLOBS_SINCE)
-        if self._node.cluster_version() < BLOBS_SINCE:
-            reason = f"artifacts and large code need cluster version {BLOBS_SINCE}"
-            raise Refused("unsupported", f"{reason}: see muster upgrade")
+        await require_feature(self._node, features.BLOBS, "an artifact or large code")
         lease = self._new_id()
         await self._transact(r.pin(lease, params.name, node=self._node.name))
         yield d.PinItem(lease=lease)

@@ -11,6 +11,7 @@ from muster.node.ports import Ports
 from muster.node.view import KEYS_TAG
 from muster.scheduler.handlers.program_rows import instances_here
 from muster.store.handlers.stored_records import StoredRecords, consistency_of
+from muster_protocol.base import features
 from muster_protocol.base.wire.membership import MemberState
 from muster_protocol.base.wire.raft import SeatRequest
 from muster_protocol.control import methods as m
@@ -32,9 +33,6 @@ STOP_REPLY_TIMEOUT_S: Final = 3.0
 VOTE_MAX_AGE_S: Final = 5.0
 """`muster safe-to-stop --wait` asks twice a second. So the commands of [votes] run only after this
 time again."""
-
-STOP_REQUEST_SINCE: Final = 1
-"""The first minor version whose leaders can say whether a node may be stopped."""
 
 
 Reload = Callable[[Sequence[bytes]], Awaitable[m.ReloadResult]]
@@ -84,7 +82,7 @@ class AdminHandlers(Handlers[Ports]):
         members = {member.id: member for member in self._node.members()}
         if leader is not None and leader != me and leader in members:
             member = members[leader]
-            if member.meta.protocol_max < STOP_REQUEST_SINCE:  # it does not know the request
+            if not features.STOP_REQUESTS.in_peer(member.meta.protocol_max):
                 return self._check_stop_locally(me, consistency, member.name)
         try:
             deadline = self._clock.now() + STOP_REPLY_TIMEOUT_S

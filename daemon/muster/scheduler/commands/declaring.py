@@ -18,6 +18,7 @@ from muster.scheduler.commands.local_files import LocalFiles
 from muster.scheduler.commands.option_tables import from_table
 from muster.scheduler.commands.run_options import add_options, fields_of, given
 from muster_protocol.errors import UsageError
+from muster_protocol.programs.members import may_share_port_names
 from muster_protocol.programs.records import (
     BTRFS_INTERVAL_S,
     NAME,
@@ -202,7 +203,7 @@ def _named_ports(tables: list[argparse.Namespace], task: Task) -> dict[str, int]
         services = [port for port in table.port if port.published.is_service]
         own = {port.name: port.published.outside[0] for port in services}
         twice = [name for name, number in own.items() if ports.get(name, number) != number]
-        if twice and task.has_stack_options:
+        if twice and not may_share_port_names(task):
             raise UsageError(f"two ports of the group are named {twice[0]}: rename one")
         ports |= own
     return ports

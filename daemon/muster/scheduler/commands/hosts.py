@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 from muster.control.cli import render
 from muster.control.cli.context import Command, Exit
 from muster.control.cli.render import Block, Table
+from muster_protocol.base import features
 from muster_protocol.control.bases import DoneResult
-from muster_protocol.programs.reasons import CAUSES_SINCE_MINOR
 from muster_protocol.programs.released_reasons import OF_NOTE, failed_hosts, link_warning, received
 
 if TYPE_CHECKING:
@@ -112,7 +112,7 @@ def _begin_move(context: Context, name: str, *, to: str, slot: str) -> MoveResul
             result = context.client.programs.move(name, to=to, instance=slot)
         except Conflict as error:
             server = context.client.server
-            is_older = server is None or server.minor < CAUSES_SINCE_MINOR
+            is_older = server is None or not features.CAUSES.in_control(server.minor)
             if not is_older or (step := step_of(received(str(error), None, OF_NOTE))) is None:
                 raise
             activity = Activity(name=name, text=step.text)

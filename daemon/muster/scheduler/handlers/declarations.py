@@ -21,8 +21,10 @@ from muster.scheduler.handlers.versions import Versions
 from muster.store.handlers.stored_records import (
     StoredRecords,
     consistency_of,
+    require_feature,
     until_cluster_version,
 )
+from muster_protocol.base import features
 from muster_protocol.control import programs as p
 from muster_protocol.control.bases import DoneResult
 from muster_protocol.control.declarations import DeclarationItem, DeclarationsParams
@@ -34,23 +36,17 @@ from muster_protocol.programs.addresses import check_address
 from muster_protocol.programs.artifacts import blobs_of
 from muster_protocol.programs.dependencies import stored_files, with_digests
 from muster_protocol.programs.host_ports import published_ports
-from muster_protocol.programs.images import DIGESTS_SINCE, containers
-from muster_protocol.programs.options import (
-    GROUPS_SINCE,
-    MEMBERS_SINCE,
-    STACKS_SINCE,
-    needed_versions,
-)
+from muster_protocol.programs.images import containers
 from muster_protocol.programs.records import (
     CLUSTER,
     CODE,
     DECODERS,
     PROGRAMS,
     PROGRAMS_MAX,
-    ROLLOUTS_SINCE,
     Program,
     record_bytes,
 )
+from muster_protocol.programs.requirements import ACCEPTED_EARLY, required_features
 from muster_protocol.programs.rules.storage import size_note
 from muster_protocol.scheduler.instances import may_move
 from muster_protocol.scheduler.stored import no_program
@@ -167,10 +163,10 @@ class DeclarationHandlers(LeaderHandlers):
         await self._check_requirements(params.program)
         if self._node.config.cluster.on_failure == "rollback":
             with contextlib.suppress(Refused):  # with an older member, the setting cannot apply
-                await until_cluster_version(self._node, ROLLOUTS_SINCE)
+                await until_cluster_version(self._node, features.ROLLOUTS)
         if containers(params.program.task) or params.program.task.members:
             with contextlib.suppress(Refused):  # with an older member, images run by their tags
-                await until_cluster_version(self._node, DIGESTS_SINCE)
+                await until_cluster_version(self._node, features.DIGESTS)
         wanted: Program = DECODERS[PROGRAMS].decode(record_bytes(params.program))
         return declare.completed(
             replace(wanted, task=with_digests(wanted.task, code=params.code, lock=params.lock)),
@@ -182,7 +178,8 @@ class DeclarationHandlers(LeaderHandlers):
     def _with_failure_action(self, wanted: Program, before: Program | None) -> tuple[Program, str]:
         """With `on_failure` as it is stored, and a note if the cluster's default cannot apply.
         Errors: UsageError if the user wants a rollback for which no snapshot can be kept."""
-        has_default = wanted.has_trial and self._node.cluster_version() >= ROLLOUTS_SINCE
+        version = self._node.cluster_version()
+        has_default = wanted.has_trial and features.ROLLOUTS.in_cluster(version)
         action = wanted.on_failure or (self._node.config.cluster.on_failure if has_default else "")
         if action != "rollback":
             return replace(wanted, on_failure=""), ""
@@ -235,7 +232,7 @@ class DeclarationHandlers(LeaderHandlers):
             declare.with_choice(wanted, before, has_data=versions.has_data, wall=wall),
             has_new_files=has_new_files,
             restart=restart,
-            may_go_on=self._node.cluster_version() >= GROUPS_SINCE,
+            may_go_on=features.SCHEDULING.in_cluster(self._node.cluster_version()),
             by_member=self._knows_members(before),
             wall=wall,
         )
@@ -243,7 +240,7 @@ class DeclarationHandlers(LeaderHandlers):
     def _knows_members(self, program: Program) -> bool:
         """Just after its start, this node may not know the cluster version yet."""
         is_in_use = bool(program.in_place_since or program.secret_origins)
-        return is_in_use or self._node.cluster_version() >= MEMBERS_SINCE
+        return is_in_use or features.MEMBERS.in_cluster(self._node.cluster_version())
 
     async def _note(self, params: p.PutParams, after: Program) -> str:
         """What the user should know about a declaration."""
@@ -274,12 +271,11 @@ class DeclarationHandlers(LeaderHandlers):
         chosen = (wanted.data.use,) if wanted.data and wanted.data.use else ()
         for node in (*wanted.on, *wanted.prefer, *chosen):
             self._check_member(node)
-        for version, feature in sorted(needed_versions(wanted).items()):
-            await until_cluster_version(self._node, version)
-            in_use = self._node.cluster_version()
-            if in_use < version and version >= STACKS_SINCE:  # a downgrade would lose it
-                reason = f"{feature} needs cluster version {version}, but the cluster uses {in_use}"
-                raise Refused("unsupported", f"{reason}: see muster upgrade")
+        for feature, use in required_features(wanted).items():
+            if feature in ACCEPTED_EARLY:
+                await until_cluster_version(self._node, feature)
+            else:  # a downgrade would lose it
+                await require_feature(self._node, feature, use)
 
     async def _check_others(
         self, records: StoredRecords, name: str, wanted: Program, *, takes_address: bool = False
@@ -503,9 +499,8 @@ def _refuse_unproven(versions: Versions, name: str, earlier: Program) -> None:
 def _no_earlier_version(versions: Versions, name: str) -> str:
     reason = f"there is no earlier version of {name}"
     if not versions.has_history:
-        return (
-            f"{reason}: a history needs cluster version {ROLLOUTS_SINCE}; use muster run --replace"
-        )
+        needed = features.ROLLOUTS.cluster_version
+        return f"{reason}: a history needs cluster version {needed}; use muster run --replace"
     if len(versions.history) > 1:
         return f"{reason} that has worked: muster history {name} lists others for --to"
     return reason

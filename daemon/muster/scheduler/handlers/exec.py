@@ -16,6 +16,7 @@ from muster.scheduler.handlers.ports import ProgramHandlerContext
 from muster.scheduler.worker_streams import WorkerService, WorkerStream
 from muster.store.handlers.stored_records import until_cluster_version
 from muster_protocol.access.rights import refusal, rights_of
+from muster_protocol.base import features
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.base.wire.hello import Purpose
 from muster_protocol.control.bases import DoneResult
@@ -70,7 +71,7 @@ class ExecHandlers(LeaderHandlers):
         self._outboxes: dict[str, _Outbox] = {}
 
     async def exec_start(self, params: ExecParams, caller: Caller) -> AsyncGenerator[ExecItem]:
-        await until_cluster_version(self._node, e.EXEC_SINCE)
+        await until_cluster_version(self._node, features.EXEC)
         overview = await self._overview()
         instance, *others = _candidates(overview, params)
         may = (*overview.programs[params.name].task.may, *instance.allocation.may)

@@ -11,9 +11,10 @@ from muster.scheduler.handlers.leader import OVERVIEW_TIMEOUT_S, POLL_INTERVAL_S
 from muster.scheduler.handlers.program_rows import worker_link_of
 from muster.scheduler.handlers.versions import Versions
 from muster.store.handlers.stored_records import StoredRecords
+from muster_protocol.base import features
 from muster_protocol.errors import Refused, UsageError
 from muster_protocol.programs import declare, images
-from muster_protocol.programs.images import DIGESTS_SINCE, HostFilter, HostImage, ImageLookup
+from muster_protocol.programs.images import HostFilter, HostImage, ImageLookup
 
 if TYPE_CHECKING:
     from muster.control.requests import Caller
@@ -39,7 +40,7 @@ def to_be_pinned(node: ProgramHandlerContext, after: Program, versions: Versions
     before = versions.program
     good = versions.rollout.good if versions.rollout is not None else None
     is_known = any(each.task == after.task for each in filter(None, (good, before)))
-    if is_known or after.alike_since or node.cluster_version() < DIGESTS_SINCE:
+    if is_known or after.alike_since or not features.DIGESTS.in_cluster(node.cluster_version()):
         return after
     return images.to_be_pinned(after, before)
 
@@ -52,9 +53,9 @@ async def pulled(
     tags = list(filter(images.is_pullable_tag, images.containers(wanted.task)))
     if not tags:
         raise UsageError("--pull has no effect: the program has no tag of a registry")
-    if node.cluster_version() < DIGESTS_SINCE:
-        reason = f"--pull needs cluster version {DIGESTS_SINCE}: see muster upgrade"
-        raise Refused("unsupported", reason)
+    if not features.DIGESTS.in_cluster(node.cluster_version()):
+        reason = features.DIGESTS.refusal(node.cluster_version(), "--pull")
+        raise Refused("unsupported", f"{reason}: see muster upgrade")
     hosts = HostFilter(wanted.on, tuple(sorted(wanted.labels.items())), wanted.task.gpus)
     lookups = [ImageLookup(name, tag, "pull", request=request, hosts=hosts) for tag in tags]
     found = await _look_up(node, lookups, within_s=PULL_WAIT_S)

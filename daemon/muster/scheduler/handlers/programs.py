@@ -29,7 +29,13 @@ from muster.scheduler.handlers.volume_status import (
     refuse_new_version,
     require_volume,
 )
-from muster.store.handlers.stored_records import NEW, StoredRecords, until_cluster_version
+from muster.store.handlers.stored_records import (
+    NEW,
+    StoredRecords,
+    require_feature,
+    until_cluster_version,
+)
+from muster_protocol.base import features
 from muster_protocol.base.wire.framing import Decoder
 from muster_protocol.control import programs as p
 from muster_protocol.control.bases import DoneResult, NoParams
@@ -37,9 +43,8 @@ from muster_protocol.control.visibility import within_one_reply
 from muster_protocol.errors import Refused, UsageError
 from muster_protocol.membership.member import resolve_member
 from muster_protocol.programs import declare, members
-from muster_protocol.programs.exchange import VOLUMES_SINCE, Phase
+from muster_protocol.programs.exchange import Phase
 from muster_protocol.programs.history import history_key
-from muster_protocol.programs.options import GROUPS_SINCE, MEMBERS_SINCE
 from muster_protocol.programs.pools import is_pool_queue, queue_name
 from muster_protocol.programs.reasons import Code, code_of
 from muster_protocol.programs.records import (
@@ -173,7 +178,7 @@ class ProgramHandlers(LeaderHandlers):
         return await self._change("start", params, caller, change)
 
     async def programs_hold(self, params: p.HoldParams, caller: Caller) -> DoneResult:
-        await until_cluster_version(self._node, GROUPS_SINCE)
+        await until_cluster_version(self._node, features.SCHEDULING)
         change = partial(declare.held, is_held=params.is_held, wall=self._clock.wall())
         command = "hold" if params.is_held else "resume"
         state = "is held" if params.is_held else "goes on"
@@ -192,10 +197,7 @@ class ProgramHandlers(LeaderHandlers):
 
     async def _restart_member(self, params: p.RestartParams, caller: Caller) -> DoneResult:
         name = params.name
-        await until_cluster_version(self._node, MEMBERS_SINCE)
-        if self._node.cluster_version() < MEMBERS_SINCE:
-            reason = f"restarting one member needs cluster version {MEMBERS_SINCE}"
-            raise Refused("unsupported", f"{reason}: see muster upgrade")
+        await require_feature(self._node, features.MEMBERS, "restarting one member")
         overview = await self._overview()
         if is_gated(overview, name):
             raise Refused("conflict", f"{name} is on trial: wait for its verdict")
@@ -266,7 +268,7 @@ class ProgramHandlers(LeaderHandlers):
                 await records.write(item.key, None)
         for prefix in (STATES, BEFORE, UNDO, WITHDRAWN, APART, DATA, ROLLOUTS, RESTORING):
             await records.write(prefix + name, None)
-        if self._node.cluster_version() >= GROUPS_SINCE:
+        if features.ENTRIES.in_cluster(self._node.cluster_version()):
             await records.delete_prefix(entries_of(name))
             for prefix in (STATES, ENTRIES, BEFORE, APART):
                 await records.delete_prefix(f"{prefix}{name}/")
@@ -322,7 +324,7 @@ class ProgramHandlers(LeaderHandlers):
         name = params.name
         if not params.to:
             raise UsageError(f"{name} does not run: name the host for its volume with --to")
-        await until_cluster_version(self._node, VOLUMES_SINCE)
+        await until_cluster_version(self._node, features.VOLUME_MOVES)
         names = self._node.names()
         to = names.get(NodeId(params.to), params.to)
         self._check_member(to)

@@ -19,6 +19,7 @@ from muster.blobs.durable.references import reference_conditions
 from muster.scheduler.handlers.unfinished_restores import refuse_unfinished_restore
 from muster.store.handlers.stored_records import NEW, StoredRecords, as_error
 from muster_protocol.access.tokens import PROGRAM_TOKEN_FILE
+from muster_protocol.base import features
 from muster_protocol.errors import LocalError, UsageError
 from muster_protocol.programs import history, images, rollouts
 from muster_protocol.programs.dependencies import stored_files
@@ -28,7 +29,6 @@ from muster_protocol.programs.records import (
     DECODERS,
     PROGRAMS,
     ROLLOUTS,
-    ROLLOUTS_SINCE,
     UNDO,
     UPDATES,
     Allocation,
@@ -111,7 +111,7 @@ class Versions:
     @property
     def has_history(self) -> bool:
         """Just after its start, this node may not know the cluster version yet."""
-        return bool(self._stored) or self._node.cluster_version() >= ROLLOUTS_SINCE
+        return bool(self._stored) or features.ROLLOUTS.in_cluster(self._node.cluster_version())
 
     @property
     def history(self) -> History:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
+from muster_protocol.base import features
 from muster_protocol.errors import (
     OutcomeForgotten,
     OutcomeUnknown,
@@ -24,7 +25,6 @@ from muster_protocol.store.versions import upgrade_blockers
 if TYPE_CHECKING:
     from muster.store.access import StoreAccess
     from muster.store.component import ConsistencyManager
-
 
 REQUEST_TIMEOUT_S: Final = 10.0
 """How long a request may wait for the quorum: several failovers (1.3 s each)."""
@@ -137,28 +137,32 @@ class StoredRecords:
         return (await self.execute(commands.List(limit=1))).revision
 
 
-async def until_cluster_version(node: StoreAccess, version: int) -> None:
-    """Wait until the cluster uses this version, which takes seconds in a new or upgraded one.
+async def until_cluster_version(node: StoreAccess, feature: features.Feature) -> None:
+    """Wait until the cluster has this feature, which takes seconds in a new or upgraded one.
 
-    Just after a start, this node may not know which version that is. So it refuses only if there is
+    Just after a start, this node may not know the cluster version. So it refuses only if there is
     an older release, which could not even read the request. All else is up to the leader.
 
     Errors: Refused if there is an older release, or after `REQUEST_TIMEOUT_S`.
     """
     deadline = node.clock.now() + REQUEST_TIMEOUT_S
-    while (current := node.cluster_version()) < version:
+    while not feature.in_cluster(current := node.cluster_version()):
         speakers = node.speakers(consistency_of(node).configuration)
         seen = [speaker for speaker in speakers if speaker.newest is not None]
-        reason = next(iter(upgrade_blockers(version, seen)), "")
+        reason = next(iter(upgrade_blockers(feature.cluster_version, seen)), "")
         if not reason and (len(seen) < len(speakers) or not node.config.cluster.auto_upgrade):
             return
         if reason or node.clock.now() >= deadline:
-            raise Refused(
-                "unsupported",
-                f"this needs cluster version {version}, but the cluster uses {current}: "
-                f"{reason or 'a new leader raises it within seconds: try again'}",
-            )
+            reason = reason or "a new leader raises it within seconds: try again"
+            raise Refused("unsupported", f"{feature.refusal(current)}: {reason}")
         await node.clock.sleep(VERSION_POLL_INTERVAL_S)
+
+
+async def require_feature(node: StoreAccess, feature: features.Feature, use: str = "this") -> None:
+    """Wait for a feature. Errors: Refused if it is missing, also if the version is held back."""
+    await until_cluster_version(node, feature)
+    if not feature.in_cluster(current := node.cluster_version()):
+        raise Refused("unsupported", f"{feature.refusal(current, use)}: see muster upgrade")
 
 
 def as_error(result: commands.StoreResult, key: str) -> Exception:

@@ -19,6 +19,7 @@ from muster.store.handlers.stored_records import (
     consistency_of,
     until_cluster_version,
 )
+from muster_protocol.base import features
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.control import store as p
 from muster_protocol.control.bases import DoneResult
@@ -139,9 +140,6 @@ def _changes(operations: Iterable[commands.Put | commands.Delete]) -> dict[str, 
 # --- locks ----------------------------------------------------------------------------------------
 # Control methods of leases and locks.
 
-LEASES_VERSION: Final = 2
-"""The first cluster version with leases."""
-
 
 class LockHandlers(Handlers[StoreAccess]):
     """The control methods of leases and locks on one node."""
@@ -153,7 +151,7 @@ class LockHandlers(Handlers[StoreAccess]):
     # --- leases -------------------------------------------------------------------------------
 
     async def leases_open(self, params: p.LeaseParams, _caller: Caller) -> DoneResult:
-        await until_cluster_version(self._node, LEASES_VERSION)
+        await until_cluster_version(self._node, features.TRANSACTIONS)
         lease = leases.Lease(node=self._node.name, who=params.who)
         await self._records().execute(commands.Put(leases.LEASES + params.lease, encode(lease)))
         return DoneResult(message="the lease is open")

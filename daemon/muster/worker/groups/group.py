@@ -41,6 +41,7 @@ from muster_protocol.programs.exchange import (
     MemberPhase,
     RunInstance,
 )
+from muster_protocol.programs.members import is_up_despite_problem
 from muster_protocol.programs.reasons import Code, Reason, prefixed
 from muster_protocol.programs.records import Allocation, InstanceEnd, Program, Task
 from muster_protocol.programs.wording import say
@@ -243,7 +244,7 @@ class Group:
         if self.is_up.is_set() or self.problem:  # without a problem, the group would count as up
             self._report(HealthChecked(self._run.epoch, self.problem, may_go_on=True))
         up = [each for each in self._members.values() if each.is_up and not each.is_outdated]
-        is_troubled = self.problem and self._run.task.has_stack_options
+        is_troubled = self.problem and not is_up_despite_problem(self._run.task)
         if len(up) == len(self._run.task.members) and not (is_troubled or self._must_stop.is_set()):
             self.is_up.set()
         self._changed()

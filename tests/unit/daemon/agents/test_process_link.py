@@ -207,7 +207,7 @@ async def test_entries_wait_for_the_cluster_version() -> None:
             process.receive((save,))
             await trio.testing.wait_all_tasks_blocked()
         nursery.cancel_scope.cancel()
-    why = "entries need cluster version 3, and the cluster uses 2"
+    why = "saving entries needs cluster version 3, but the cluster uses 2"
     assert shown == [StateSaved("shop", 5, 3, 0, why)]
     assert written == [save]
 

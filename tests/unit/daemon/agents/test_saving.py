@@ -41,7 +41,9 @@ class Store:
 
 def writer_of(store, nursery, version=NEWEST):
     node = FakeNode(entropy=SystemEntropy())
-    client = SimpleNamespace(current=lambda: store, has_version=lambda wanted: version >= wanted)
+    client = SimpleNamespace(
+        current=lambda: store, has_version=lambda wanted: wanted.in_cluster(version)
+    )
     return StateWriter(node, client, InlineSteps(node.clock), nursery)
 
 

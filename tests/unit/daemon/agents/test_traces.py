@@ -41,7 +41,7 @@ def test_an_error_shows_the_traceback_of_each_agent_once(capsys, action, params)
 @pytest.mark.parametrize("version", [4, 5])
 @pytest.mark.parametrize("is_begun", [False, True])
 def test_a_step_keeps_its_trace_in_a_failover_from_version_5_on(monkeypatch, is_begun, version):
-    monkeypatch.setattr(StoreClient, "has_version", lambda _, needed: needed <= version)
+    monkeypatch.setattr(StoreClient, "has_version", lambda _, needed: needed.in_cluster(version))
 
     async def scenario(cluster, anna):
         id_ = await anna.call("remind")

@@ -7,9 +7,9 @@ from msgspec.structs import replace
 
 from muster_protocol.errors import UsageError
 from muster_protocol.programs import declare, exchange
-from muster_protocol.programs.options import needed_versions
 from muster_protocol.programs.orders import fitted
 from muster_protocol.programs.records import Program, Task
+from muster_protocol.programs.requirements import required_features
 
 COMMAND = Task(command=("serve",))
 UNIT = Task(unit="nginx.service")
@@ -50,7 +50,7 @@ def test_grants_are_a_change_and_the_flag_is_none_but_both_need_version_5() -> N
     assert declare.changes(before, granted) == ["may"]
     assert declare.changes(before, flagged) == []
     for program, needed in ((before, set()), (granted, {5}), (flagged, {5})):
-        assert set(needed_versions(program)) == needed
+        assert {each.cluster_version for each in required_features(program)} == needed
 
 
 def test_a_token_goes_only_to_hosts_that_run_commands_of_its_program() -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from muster_protocol.base import features
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.limits import FRAME_BYTES_MAX
 from muster_protocol.programs.exchange import (
@@ -19,7 +20,7 @@ from muster_protocol.programs.exchange import (
     StopInstance,
     WorkerRenewal,
 )
-from muster_protocol.programs.orders import CHANGES_SINCE, RECENT_MAX, RecentOrders, fitted
+from muster_protocol.programs.orders import RECENT_MAX, RecentOrders, fitted
 from muster_protocol.programs.records import Task
 
 SESSION = "5" * 32
@@ -79,8 +80,8 @@ def shortened(
     leader: RecentOrders,
     *epochs: int,
     tag: bytes = b"",
-    worker: int = CHANGES_SINCE,
-    cluster: int = CHANGES_SINCE,
+    worker: int = features.ORDER_CHANGES.cluster_version,
+    cluster: int = features.ORDER_CHANGES.cluster_version,
 ) -> RenewalReply:
     renew = replace(renewal(), orders_tag=tag, version=worker)
     return leader.shortened(answer(*map(run, epochs)), renew, cluster_version=cluster)
@@ -98,7 +99,9 @@ def test_a_reply_has_only_the_orders_that_differ() -> None:
 def test_changes_wait_for_the_cluster_version_and_the_worker(older: str) -> None:
     leader = RecentOrders()
     tag = shortened(leader, 1, 2, 3).tag
-    reply = shortened(leader, 1, 2, 3, 4, tag=tag, **{older: CHANGES_SINCE - 1})
+    reply = shortened(
+        leader, 1, 2, 3, 4, tag=tag, **{older: features.ORDER_CHANGES.cluster_version - 1}
+    )
     assert reply == answer(*map(run, (1, 2, 3, 4)))
 
 

@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from muster_protocol.base import features
 from muster_protocol.base.wire.framing import Decoder
 from muster_protocol.programs.declare import changed, held
 from muster_protocol.programs.exchange import (
-    VOLUMES_SINCE,
     CheckProgram,
     DataOrder,
     Fit,
@@ -157,7 +157,7 @@ class Host:
             fits=fits,
             is_leaving=self._is_leaving,
             data=None if self.is_old else tuple(self.data.values()),
-            version=VOLUMES_SINCE if self.gpus else 0,
+            version=features.VOLUME_MOVES.cluster_version if self.gpus else 0,
         )
 
     def take_pictures(self, hosts: Mapping[NodeId, Host], at: float) -> None:

@@ -7,6 +7,7 @@ import itertools
 import pytest
 
 from muster_protocol.access.table import ACCESS
+from muster_protocol.base import features
 from muster_protocol.control.backups import RESTORED
 from muster_protocol.health.problems import PROBLEMS, SILENCES
 from muster_protocol.programs import records
@@ -26,7 +27,7 @@ OF_USERS = ("", records.PROGRAMS, records.SECRETS, records.CODE, records.STATES,
 
 
 class Store:
-    def __init__(self, version=reserve.SINCE_VERSION):
+    def __init__(self, version=features.RESERVE.cluster_version):
         self.registry = Registry(store_bytes_max=LIMIT)
         self.numbers = itertools.count(1)
         self.takes(Raise(version))
@@ -55,7 +56,9 @@ def test_a_full_store_takes_only_new_records_of_the_cluster(prefix):
 
 
 def test_an_older_cluster_has_no_reserve_because_its_replicas_would_differ():
-    assert not Store(reserve.SINCE_VERSION - 1).takes(Put(records.ALLOCATIONS + "new", b"x"))
+    assert not Store(features.RESERVE.cluster_version - 1).takes(
+        Put(records.ALLOCATIONS + "new", b"x")
+    )
 
 
 def test_agents_and_clients_cannot_use_up_the_reserve_of_the_scheduler():

@@ -57,8 +57,7 @@ def test_the_version_never_falls() -> None:
 
 def test_what_a_version_added_waits_for_it() -> None:
     assert (
-        why_not_yet(DeletePrefix("a"), 0)
-        == "this needs cluster version 1, but the cluster uses version 0"
+        why_not_yet(DeletePrefix("a"), 0) == "this needs cluster version 1, but the cluster uses 0"
     )
     assert why_not_yet(DeletePrefix("a"), 1) == ""
     assert why_not_yet(Put("a", b""), 0) == ""
@@ -66,7 +65,7 @@ def test_what_a_version_added_waits_for_it() -> None:
 
 
 def test_no_operation_needs_more_than_this_release_knows() -> None:
-    assert all(0 < version <= NEWEST for version in REQUIRED.values())
+    assert all(0 < each.cluster_version <= NEWEST for each in REQUIRED.values())
 
 
 def test_a_release_that_is_too_old_says_what_to_do() -> None:

@@ -4,8 +4,8 @@ import pytest
 
 from muster_protocol.errors import UsageError
 from muster_protocol.programs import declare, history, rollouts
-from muster_protocol.programs.options import is_too_new
 from muster_protocol.programs.records import DataRules, Program, Task
+from muster_protocol.programs.requirements import is_too_new
 from muster_protocol.programs.rules.storage import size_note
 
 GIB = 2**30

@@ -9,6 +9,7 @@ from collections.abc import Iterable
 import pytest
 from msgspec.structs import replace
 
+from muster_protocol.base import features
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.effects import DeadlineReached, Effect
 from muster_protocol.programs.exchange import (
@@ -29,7 +30,7 @@ from muster_protocol.programs.exchange import (
     WorkerRenewal,
 )
 from muster_protocol.programs.loading import loading
-from muster_protocol.programs.orders import CHANGES_SINCE, RecentOrders, fitted
+from muster_protocol.programs.orders import RecentOrders, fitted
 from muster_protocol.programs.pacing import PAUSE_MAX_S
 from muster_protocol.programs.records import AgentCode, Task
 from muster_protocol.worker.checks import FIT_INTERVAL_S
@@ -98,7 +99,9 @@ class Twins:
             reply = RenewalReply(renew.number, renew.session, b"", orders, revision=self.revision)
             reply = fitted(reply, renew, lambda _: {})
             leader = self.rng.choice(self.leaders[-2:])
-            short = leader.shortened(reply, renew, cluster_version=CHANGES_SINCE)
+            short = leader.shortened(
+                reply, renew, cluster_version=features.ORDER_CHANGES.cluster_version
+            )
             self.changes_sent += short.changes is not None
             self.replies.append((short, reply))
 

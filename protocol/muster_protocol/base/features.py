@@ -1,0 +1,83 @@
+"""The features that earlier releases lack, and the versions that each needs.
+
+Code asks a feature, and compares no versions itself. `store.versions` explains how the cluster
+version rises, and `programs.requirements` which features a program uses. The table of the upgrade
+page is generated from this one.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+
+class Feature(msgspec.Struct, frozen=True):
+    """A row of the table. A version of 0 means that any will do."""
+
+    name: str
+    cluster_version: int = 0
+    worker_version: int = 0
+    peer_version: int = 0
+    control_minor: int = 0
+
+    def in_cluster(self, version: int) -> bool:
+        """Whether a cluster of this version may store it, and send it to any member."""
+        return version >= self.cluster_version
+
+    def in_worker(self, version: int) -> bool:
+        """Whether a worker knows it. Workers outlive upgrades, so they may lag the cluster."""
+        return version >= self.worker_version
+
+    def in_peer(self, version: int) -> bool:
+        """Whether another daemon knows it, which speaks at most this minor version."""
+        return version >= self.peer_version
+
+    def in_control(self, minor: int) -> bool:
+        """Whether a daemon with this minor version of the control protocol offers it to clients."""
+        return minor >= self.control_minor
+
+    def refusal(self, version: int, use: str = "this") -> str:
+        """The sentence with which a cluster of this version refuses a use of the feature."""
+        return f"{use} needs cluster version {self.cluster_version}, but the cluster uses {version}"
+
+
+UPGRADES = Feature("`muster upgrade`, and deleting keys by prefix", 1)
+TRANSACTIONS = Feature("transactions and leases", 2)
+
+GROUPS = Feature("groups, containers, volumes, `--time-limit`, and keyed agents", 3, 3)
+SCHEDULING = Feature("`--fence`, `--port`, `--at-boot`, and held, delayed or waiting schedules", 3)
+ENTRIES = Feature("agents' entries", 3)  # an older release would run the agent without them
+
+ACCESS = Feature("roles, tokens and `--may`", 5, 5, control_minor=3)
+STACKS = Feature("`--file`, and the options of containers and groups for Compose stacks", 5, 5)
+MODELS = Feature("`--deps`, `--gpus`, `--target` and `--start-within`", 5, 5)
+VOLUME_MOVES = Feature("several directories in a volume, and moving a stopped program's", 5, 5)
+ROLLOUTS = Feature("deployment history and trials", 5)
+WITHHELD_ADDRESS = Feature("`--on-failure rollback` with a volume and a floating address", 5, 5)
+LIKE_CRON = Feature("`--like-cron`, which workers before 0.4 ignore", 5)
+STORED_TRACES = Feature("traces of planned actions and jobs", 5)
+RESERVE = Feature("space for the scheduler's records in a full store", 5)
+
+DIGESTS = Feature("pinning images to digests, and `--pull`", 6, 6)
+PINNED_IMAGES = Feature("running an image that is pinned", worker_version=6)
+PORTS = Feature("published ports in placement", 6)
+CLOSED_ADDRESS = Feature("a trial with a volume and ports on a floating address", worker_version=6)
+ROUTES = Feature("routes and the ingress", 6, 6)
+EXEC = Feature("`muster exec`", 6, 6)
+MEMBERS = Feature("replacing single members, and their own secrets, networks and restarts", 6, 6)
+IMAGE_HEALTH = Feature("the health check of an image", 6, 6)
+BTRFS = Feature("btrfs volumes and their retained snapshots", 6, 6)
+BLOBS = Feature("artifacts, large code, and large values in calls and streams", 6, 6)
+FAST_FAILOVER = Feature("fast failover, and a longer lease during a restart of the daemon", 6, 6)
+ORDER_CHANGES = Feature("sending a worker only the orders that have changed", 6, 6)
+SMALL_RESTORES = Feature("`muster restore --only`", 6)  # older daemons start half-restored programs
+OWN_GRANTS = Feature("newly started instances keep their `--may` during a rollout", 6)
+BULK_SAVES = Feature("more than 63 entries or 128 KiB in one action, and long ranges of entries", 6)
+FINE_STEPS = Feature("the finer step of `muster.Number(0.0, 1.0)` in newly started variables", 6)
+CAUSES = Feature("codes for the reasons why instances have ended", 6, control_minor=5)
+
+STOP_REQUESTS = Feature("asking the leader whether a node may stop", peer_version=1)
+CANCELLED_CALLS = Feature("`CancelCall`", peer_version=3)
+SHARED_DATA = Feature("shared data", peer_version=3)
+COMMIT_NEWS = Feature("the Raft frame `Awaiting`", peer_version=4)
+UNREACHED = Feature("the report of an unreachable leader", peer_version=5)
+MESH = Feature("`Purpose.MESH`", peer_version=5)
