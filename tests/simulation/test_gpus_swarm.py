@@ -115,4 +115,4 @@ def test_no_host_is_overbooked_and_no_instance_waits_beside_free_gpus(seed: int)
         ]
         if len(done or nodes) < program.replicas:
             spare = [count for node, count in cluster.free().items() if node not in nodes]
-            assert max(spare) < program.task.gpus, (name, cluster.leader.director.notes)
+            assert max(spare) < program.task.gpus, (name, cluster.leader.director.outcome.notes)

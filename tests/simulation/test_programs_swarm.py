@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from dataclasses import replace as replace_options
 
 import pytest
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from muster_protocol.programs.records import FENCES, MOVES, AgentCode, Program, Task
 from muster_protocol.scheduler import instances, rebalancing, shards
@@ -17,6 +17,7 @@ from muster_protocol.scheduler.changes import PlannedChange
 from muster_protocol.scheduler.director import Director
 from muster_protocol.scheduler.kind_scheduled import ScheduledJob
 from muster_protocol.scheduler.stored import PendingPrograms, StoredPrograms
+from muster_protocol.scheduler.worker_orders import Outline
 from muster_protocol.types import NodeId
 from muster_simulator.checkers.violated import Violated
 from muster_simulator.machines.programs import ProgramCluster
@@ -101,6 +102,8 @@ class Compared(Director):
     def decide(
         self, stored: StoredPrograms, names: Mapping[NodeId, str], **times: float
     ) -> list[PlannedChange]:
+        before = astuple(self.outcome)
+        copies = tuple(map(copy.copy, before))
         other = copy.copy(self)
         changed = self.worker_sessions.changed
         other._pending = PendingPrograms()
@@ -110,8 +113,9 @@ class Compared(Director):
         self.worker_sessions.changed = changed
         steps = super().decide(stored, names, **times)
         assert steps == expected
-        for name in ("notes", "alerts", "_refused", "_leaving", "_duplicates", "_checks"):
-            assert getattr(self, name) == getattr(other, name), name
+        for name in ("notes", "alerts", "refused", "leaving", "duplicates"):
+            assert getattr(self.outcome, name) == getattr(other.outcome, name), name
+        assert before == copies, "a decision has changed the previous outcome"
         return steps
 
 
@@ -165,3 +169,19 @@ def test_two_instances_at_the_same_time_are_a_violation() -> None:
     cluster.fall_asleep(cluster.hosts[0], is_paused=False)
     with pytest.raises(Violated, match="epoch 7 on 0, 8 on 1"):
         cluster.wake_up(cluster.hosts[0])
+
+
+@pytest.mark.parametrize(
+    "forget",
+    [
+        lambda it: replace(it, checked=[]),
+        lambda it: replace(it, assigned=[replace(row, is_stopping=False) for row in it.assigned]),
+    ],
+    ids=["checks", "stops"],
+)
+def test_a_digest_that_misses_a_part_of_the_orders_is_found(monkeypatch, forget) -> None:
+    digest = Outline.digest
+    monkeypatch.setattr(Outline, "digest", lambda outline: digest(forget(outline)))
+    run = ProgramsRun(replace_options(generate_options(1), programs=("pair",), change_gap_s=5.0))
+    with pytest.raises(Violated, match="one digest stands for"):
+        run.run()

@@ -168,7 +168,7 @@ def test_a_rollback_waits_for_the_only_host_with_the_snapshot():
     story.cluster.reboot(story.keeper, 60.0)
     story.run(50.0)
     assert story.code is None
-    assert code_of(story.cluster.leader.director.notes["wiki", "0"]) is Code.AWAITS_SNAPSHOT
+    assert code_of(story.cluster.leader.director.outcome.notes["wiki", "0"]) is Code.AWAITS_SNAPSHOT
     problems = problems_of_programs(story.overview(), wall=story.cluster.heap.now)
     assert Severity.ERROR in [each.severity for each in problems]
     story.run(30.0)

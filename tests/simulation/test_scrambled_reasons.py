@@ -48,7 +48,7 @@ def decisions(simulation, seed, sentences, version=features.CAUSES.cluster_versi
     class Recorded(Director):
         def decide(self, *args, **options):
             changes = super().decide(*args, **options)
-            codes = {instance: code_of(note) for instance, note in self.notes.items()}
+            codes = {instance: code_of(note) for instance, note in self.outcome.notes.items()}
             found.append((options["now"], without_texts(changes), codes))
             return changes
 

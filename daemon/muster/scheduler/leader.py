@@ -337,7 +337,7 @@ class ProgramLeader(Agent):
         if self._node.config.cluster.auto_rebalance:
             steps += term.director.rebalance(stored, names, now=now)
         self._pause_s = pause_s(len(stored.programs), each_s=DECISION_PAUSE_S)
-        self._publish(term.director.alerts)
+        self._publish(term.director.outcome.alerts)
         if await self._commit(term, steps):
             if self._pause_s and self._stored(term.leadership).sessions is stored.sessions:
                 self._poke(term)  # the workers need not wait for the next decision
@@ -345,7 +345,7 @@ class ProgramLeader(Agent):
                 self._pause_s = 0.0  # the instances of a closed session need other hosts now
             return True
         self._poke(term)
-        for host in to_try(term.director.to_fence, stored.fences, wall):
+        for host in to_try(term.director.outcome.to_fence, stored.fences, wall):
             if host.node not in self._fencing and self._nursery is not None:
                 self._fencing[host.node] = None
                 self._nursery.start_soon(self._fence, term, host)

@@ -14,11 +14,9 @@ import msgspec
 
 from muster_protocol.base import features
 from muster_protocol.programs.artifacts import needs_preparation
-from muster_protocol.programs.records import Program, StoredRecord, Task
+from muster_protocol.programs.records import Program, StoredRecord
 from muster_protocol.programs.requirements import is_too_new
-from muster_protocol.programs.workloads import (
-    is_agent,
-)
+from muster_protocol.programs.workloads import is_agent
 from muster_protocol.scheduler.hosts import is_drained
 from muster_protocol.scheduler.placement import (
     CandidateHost,
@@ -99,7 +97,7 @@ class Checks:
             request = self._explains.get(name)
             is_wanted = program.is_wanted or (request is not None and request.was_stopped)
             task = program.task
-            if task.blobs and self.is_only_build(name) and _never_runs(program, worker, host_name):
+            if task.blobs and self.is_only_build(name) and never_runs(program, worker, host_name):
                 return False
             is_cheap = not is_agent(task) and not needs_preparation(task)
             # Any host may have the newest replica of a volume.
@@ -138,14 +136,8 @@ class Checks:
         self._explains[name] = ExplainRequest(began, now, is_answered, not program.is_wanted)
 
 
-def checked_task(program: Program, worker: ReportedWorker, host_name: str) -> Task:
-    """The task for a check. A host that cannot get the program must reply, but fetches nothing."""
-    if program.task.blobs and _never_runs(program, worker, host_name):
-        return msgspec.structs.replace(program.task, blobs={}, deps=None)
-    return program.task
-
-
-def _never_runs(program: Program, worker: ReportedWorker, host_name: str) -> bool:
+def never_runs(program: Program, worker: ReportedWorker, host_name: str) -> bool:
+    """Whether a host cannot get a program. It must reply to a check, but fetches nothing."""
     is_excluded = bool(mismatch(program, host_name, worker.renew.facts.labels))
     return is_excluded or is_too_new(program, worker.renew.known_version)
 

@@ -6,6 +6,7 @@ workers' reports, and stores the newest replica of each program while it runs.
 
 from __future__ import annotations
 
+import copy
 import math
 from collections.abc import Collection, Mapping, Sequence
 from typing import Final
@@ -92,9 +93,16 @@ class Replicas:
         self._previous_hand_overs = self.hand_overs
 
     def bind(self, stored: StoredPrograms, hosts: Hosts) -> None:
-        """Call this before each decision, and before each query."""
+        """Call this before each decision."""
         self._stored = stored
         self._hosts = hosts
+
+    def for_query(self, stored: StoredPrograms, hosts: Hosts) -> Replicas:
+        """A copy for `restrict` and `views`, so that a user's question leaves this one alone."""
+        query = copy.copy(self)
+        query.waits = dict(self.waits)
+        query.bind(stored, hosts)
+        return query
 
     # --- running programs -------------------------------------------------------------------
 
@@ -162,23 +170,6 @@ class Replicas:
         if state is not None and state.phase is Phase.ENDED:
             failed = [each for each in report.replicas if each.why_not]
             self._failures[name] = {self._hosts.name(each.node): each.why_not for each in failed}
-
-    def order(
-        self, entry: StoredRecord[Allocation], program: Program, *, is_trial: bool
-    ) -> DataOrder | None:
-        """The order for a program. One that has not started yet must know its data. None: its host
-        goes on as a former leader has said."""
-        allocation = entry.record
-        epoch = entry.revision
-        worker = self._sessions.workers.get(allocation.session)
-        if epoch in self.orders or allocation.origin is None or (worker and epoch in worker.states):
-            return self.orders.get(epoch)
-        return DataOrder(
-            lost=allocation.origin.lost,
-            base=allocation.origin.base,
-            is_trial=is_trial,
-            rules=program.image_rules,
-        )
 
     def _report(self, allocation: Allocation, name: str) -> HostData:
         """What the host of a running program says of its volume. A session that is about to be
@@ -513,21 +504,23 @@ class Replicas:
             for each in affected
         }
 
-    def views(self, sync: str, *, verify: bool = False) -> dict[str, DataView]:
-        """All that users may see. `sync`: somebody wants a snapshot of this program at once.
-        `verify`: after a scrub."""
-        stored = self._stored
-        workers = self._sessions.workers.values()
-        entry = stored.allocations.get((sync, "0"))
+    def request_snapshot(self, name: str, stored: StoredPrograms, *, verify: bool) -> None:
+        """Somebody wants a snapshot of this program at once. `verify`: after a scrub."""
+        entry = stored.allocations.get((name, "0"))
         if entry is not None and entry.record.session in self._sessions.workers:
             # Above all that its host has answered, also to a former leader.
-            asked = self._report(entry.record, sync).asked
-            self._sync_requests[sync] = max(self._sync_requests.get(sync, 0), asked) + 1
-            if receivers := self._receivers.get((sync, "0")):
+            asked = self._report(entry.record, name).asked
+            self._sync_requests[name] = max(self._sync_requests.get(name, 0), asked) + 1
+            if receivers := self._receivers.get((name, "0")):
                 receivers.is_urgent = True
             if verify:
-                self._verify = {key: at for key, at in self._verify.items() if key[0] != sync}
-                self._verify[sync, entry.revision] = self._sync_requests[sync]
+                self._verify = {key: at for key, at in self._verify.items() if key[0] != name}
+                self._verify[name, entry.revision] = self._sync_requests[name]
+
+    def views(self) -> dict[str, DataView]:
+        """All that users may see."""
+        stored = self._stored
+        workers = self._sessions.workers.values()
         views = {}
         for name in [name for name, each in stored.programs.items() if each.record.data]:
             stored_newest = stored.data.get(name)

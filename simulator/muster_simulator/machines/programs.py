@@ -15,6 +15,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from muster.store.disaster_recovery import REVISIONS_SKIPPED
 from muster_protocol.agents.state import has_saved
 from muster_protocol.effects import Effect
@@ -36,6 +38,7 @@ from muster_protocol.store.commands import Command, Delete, Operation, Put, Stor
 from muster_protocol.store.registry import Registry
 from muster_protocol.types import NodeId
 from muster_protocol.worker.machine import WorkerMachine
+from muster_simulator.checkers.digests import EqualOrders
 from muster_simulator.checkers.violated import Violated
 from muster_simulator.machines.voter import EventHeap, NodePath
 from muster_simulator.machines.worker_hosts import (
@@ -140,6 +143,7 @@ class ProgramCluster(WorkerHosts):
         """The planned time of the run during or after which missed ones were reported."""
         self._switching: dict[NodeId, None] = {}
         """The hosts that a power switch is about to end."""
+        self._equal_orders = EqualOrders()
         self._switch = random.Random(hosts)
         for host in self.hosts:
             self.start_worker(host)
@@ -230,7 +234,7 @@ class ProgramCluster(WorkerHosts):
                 leader.pending = steps
                 self.heap.at(self.commit_s(), self._commit, leader, steps)
             else:
-                for silent in to_try(leader.director.to_fence, leader.stored.fences, wall):
+                for silent in to_try(leader.director.outcome.to_fence, leader.stored.fences, wall):
                     if silent.node not in self._switching:
                         self._switching[silent.node] = None
                         self.heap.at(self._switch.uniform(0.5, 5.0), self._fence, leader, silent)
@@ -359,8 +363,12 @@ class ProgramCluster(WorkerHosts):
         reply = leader.director.answer(renew, leader.stored, now=now)
         if reply is not None and not reply.is_closed:
             self._check_open(leader, renew.session)
-            sent = leader.director.worker_sessions.workers[renew.session].sent_orders
-            reply = sent.shortened(reply, renew, cluster_version=self.registry.version)
+            worker = leader.director.worker_sessions.workers[renew.session]
+            full = leader.director.answer(replace(renew, orders_digest=b""), leader.stored, now=now)
+            assert full is not None
+            self._equal_orders.check(full, worker.states)
+            version = self.registry.version
+            reply = worker.sent_orders.shortened(reply, renew, cluster_version=version)
         if reply is not None and self.reaches(leader.host, host):
             self.later(host, self._deliver, host, machine, reply)
 

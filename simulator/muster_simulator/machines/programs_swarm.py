@@ -224,7 +224,7 @@ class ProgramsRun:
         self._heap.run_until(self._heap.now + self.calm_s)
         self._heap.run_until(self._heap.now + HEAL_S, lambda: not self._wrong())
         if wrong := self._wrong():
-            notes = self.cluster.leader.director.notes if self.cluster.leader else {}
+            notes = self.cluster.leader.director.outcome.notes if self.cluster.leader else {}
             raise Violated("progress", f"{wrong[0]}; {dict(notes)}")
         if self.clients is not None:
             self.clients.check()

@@ -19,6 +19,7 @@ from muster_protocol.programs.records import (
     ALLOCATIONS,
     SESSIONS,
     Allocation,
+    DataRules,
     Program,
     StoredRecord,
     Task,
@@ -192,7 +193,7 @@ def test_programs_that_share_an_address_on_two_hosts_run_on_and_say_how_to_end_t
         renew = WorkerRenewal(1, session, False, HostFacts(boot="b"), HostLoad())
         director.worker_sessions.receive(node, renew, 0.0)
     assert director.decide(stored, nodes, now=5.0, wall=0.0) == []
-    assert director.notes == {
+    assert director.outcome.notes == {
         ("web", "0"): "its address is also on n2, with db: muster restart db",
         ("db", "0"): "its address is also on n1, with web: muster restart web",
     }
@@ -291,3 +292,15 @@ def test_a_new_leader_calls_no_instance_refused_before_all_hosts_have_reported()
     assert is_refused(stored)
     unheard = {"6" * 32: StoredRecord(2, WorkerSession(node=NodeId("2" * 32)))}
     assert not is_refused(replace(stored, sessions={**stored.sessions, **unheard}))
+
+
+def test_an_explanation_does_not_change_what_others_see_of_a_volume() -> None:
+    wiki = Program(task=Task(unit="wiki.service", data="/srv/wiki"), data=DataRules())
+    stored = replace(STORED, programs={"wiki": StoredRecord(3, wiki)})
+    director = Director(now=0.0)
+
+    def reason(explain: str) -> str:
+        return director.overview(OverviewRequest(explain), stored, {}, now=0.0).data["wiki"].why_not
+
+    assert "no host has files" in reason("wiki")
+    assert reason("") == ""

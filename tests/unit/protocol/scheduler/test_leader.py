@@ -417,7 +417,9 @@ class Cluster:
 
     def _why(self, copy: str) -> list[str]:
         assert self._director is not None
-        notes = {_named("/".join(each)): str(note) for each, note in self._director.notes.items()}
+        notes = {
+            _named("/".join(each)): str(note) for each, note in self._director.outcome.notes.items()
+        }
         return [notes.get(copy, "there is no reason")]
 
     def _without(self, host: str) -> list[str]:
@@ -463,7 +465,7 @@ class Cluster:
                 if is_of_states or step.operation.key.startswith(DATA):
                     continue  # of a removed class, or the newest instance
                 lines_out.append(self._describe(step))
-            lines_out += stops + [_signal(signal) for signal in director.alerts]
+            lines_out += stops + [_signal(signal) for signal in director.outcome.alerts]
             if not steps and not stops:
                 break
         return lines_out
@@ -588,7 +590,7 @@ def test_a_unit_does_not_start_with_a_volume_that_no_host_has() -> None:
     cluster.wait(5.0)
     assert not cluster._stored().allocations
     assert cluster._director is not None
-    (note,) = map(str, cluster._director.notes.values())
+    (note,) = map(str, cluster._director.outcome.notes.values())
     assert "no host has files in /srv/wbe: correct this" in note
     cluster._put("web", Program(task=task, version=2, data=DataRules(use="b", use_wall=MIDNIGHT)))
     cluster.wait(10.0)
@@ -614,7 +616,7 @@ def test_a_host_that_may_not_check_for_the_files_of_a_unit_is_named_first(
     cluster._put("web", Program(task=task, version=1, data=rules))
     cluster.wait(5.0)
     assert cluster._director is not None
-    assert list(cluster._director.notes.values()) == [why]
+    assert list(cluster._director.outcome.notes.values()) == [why]
 
 
 def test_the_shards_of_a_class_are_spread_evenly_and_only_the_surplus_moves() -> None:

@@ -53,7 +53,7 @@ def decided(
     director.decide(stored, NODES, now=now, wall=now)
     steps = director.decide(stored, NODES, now=now + 5.0, wall=now)
     given = [step.signals[0].data["node"] for step in steps if ALLOCATIONS in step.operation.key]
-    return given, str(director.notes.get(("db", "0"), ""))
+    return given, str(director.outcome.notes.get(("db", "0"), ""))
 
 
 def fit(why_not: str = "", *, runs: bool = False) -> Fit:
@@ -103,11 +103,11 @@ def test_a_unit_that_somebody_else_starts_later_is_reported_once() -> None:
     hosts = fit(), fit("it is not allowed", runs=True), fit()
     director, stored = leader(a_unit(), *hosts, now=20.0, allocation=allocation)
     assert director.decide(stored, NODES, now=20.0, wall=20.0) == []
-    (reported,) = director.alerts
+    (reported,) = director.outcome.alerts
     assert reported.data == {"name": "db", "slot": "0", "nodes": ["n1", "n2"], "is_unit": True}
-    assert director.notes["db", "0"] == "db.service also runs on n2: stop it there"
+    assert director.outcome.notes["db", "0"] == "db.service also runs on n2: stop it there"
     director.decide(stored, NODES, now=21.0, wall=21.0)
-    assert director.alerts == ()
+    assert director.outcome.alerts == ()
 
 
 def test_a_unit_waits_until_every_host_has_checked() -> None:
