@@ -597,7 +597,7 @@ class Program(Record, frozen=True, kw_only=True):
 
     @property
     def has_stack_options(self) -> bool:
-        """See `Task.has_stack_options`."""
+        """It uses options of containers, groups or health checks that 0.3.0 does not know."""
         return self.task.has_stack_options
 
     @property
