@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import random
 from collections import Counter
 
@@ -170,3 +171,19 @@ def test_an_earlier_cluster_version_restarts_the_whole_group(monkeypatch, tmp_pa
     assert "(it restarts)" in stack.apply(app=1).out
     assert stack.started() == Counter(NAMES)
     assert "version 6" in stack.muster("restart", "web/app").stderr
+
+
+@pytest.mark.slow
+def test_a_side_member_fails_a_trial_but_holds_up_no_drain(monkeypatch, tmp_path):
+    stack = Stack(monkeypatch, tmp_path)
+    stack.hosts.registry.version = features.MEMBERS.cluster_version
+    mailer = '[[web.members]]\nname = "mailer"\ncommand = "x hangs"\nrestart = "alone"\n'
+    stack.file.write_text(stack.file.read_text() + mailer)
+    assert stack.muster("apply", "--yes", str(stack.file)).code == 1
+    before = stack.hosts.order
+    assert before.digests.side == (), "not all daemons know the field yet"
+    stack.hosts.registry.version = features.SIDE_MEMBERS.cluster_version
+    (row,) = json.loads(stack.muster("ps", "--json").stdout)["programs"]
+    assert stack.muster("drain", row["copies"][0]["node"]).code == 0
+    assert stack.hosts.order.epoch > before.epoch
+    assert stack.hosts.order.digests.side == ("mailer",)

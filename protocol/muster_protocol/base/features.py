@@ -75,6 +75,8 @@ BULK_SAVES = Feature("more than 63 entries or 128 KiB in one action, and long ra
 FINE_STEPS = Feature("the finer step of `muster.Number(0.0, 1.0)` in newly started variables", 6)
 CAUSES = Feature("codes for the reasons why instances have ended", 6, control_minor=5)
 
+SIDE_MEMBERS = Feature("a side member fails without its group, from the group's next start", 7, 7)
+
 STOP_REQUESTS = Feature("asking the leader whether a node may stop", peer_version=1)
 CANCELLED_CALLS = Feature("`CancelCall`", peer_version=3)
 SHARED_DATA = Feature("shared data", peer_version=3)

@@ -393,11 +393,13 @@ class DataOrder(msgspec.Struct, frozen=True, array_like=True):
     """The program is about to move. If it is too large for a snapshot, copy it while it runs."""
 
 
-class GroupDigests(msgspec.Struct, frozen=True, array_like=True):
+class GroupDigests(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """The digest of what a group's members share, and that of each (`programs.members`)."""
 
     group: bytes
     members: dict[str, bytes]
+    side: tuple[str, ...] = ()
+    """The side members. They follow from the program's routes and ports, which a task lacks."""
 
 
 class RunInstance(msgspec.Struct, frozen=True, array_like=True, tag="run"):

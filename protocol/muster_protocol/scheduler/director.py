@@ -92,7 +92,9 @@ class Director:
         self._pending = PendingPrograms()
         self._shard_signals = ShardSignals()
         self._checks = Checks()
-        self._orders = Orders(self._survey, self._checks, self._images)
+        self._orders = Orders(
+            self._survey, self._checks, self._images, self._trials.cluster_version
+        )
         self._overviews = Overviews(
             self._survey,
             self._checks,

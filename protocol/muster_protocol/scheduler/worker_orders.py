@@ -10,9 +10,12 @@ matters only to the start needs no new digest.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import msgspec
 from msgspec.structs import replace
 
+from muster_protocol.base import features
 from muster_protocol.programs.exchange import (
     CheckProgram,
     DataOrder,
@@ -24,6 +27,7 @@ from muster_protocol.programs.exchange import (
 from muster_protocol.programs.images import ImageLookup
 from muster_protocol.programs.members import digests_of
 from muster_protocol.programs.records import Program, StoredRecord
+from muster_protocol.programs.side_members import side_members
 from muster_protocol.scheduler.backends import start_delay_s
 from muster_protocol.scheduler.checks import Checks, never_runs
 from muster_protocol.scheduler.held import is_superseded, may_stay
@@ -62,10 +66,14 @@ class Outline(msgspec.Struct, frozen=True):
     lookups: tuple[ImageLookup, ...]
     session_revision: int
     """With this, the worker hears of its extension at once."""
+    has_side: bool
+    """The orders of groups name their side members."""
 
     def digest(self) -> bytes:
         """The hash of all fields, in the form that release 0.5.0 hashes, too."""
         fields = msgspec.structs.asdict(self) | {"data": list(self.data.values())}
+        if not self.has_side:
+            del fields["has_side"]
         return digest_of(list(fields.values()))
 
 
@@ -75,6 +83,7 @@ class Orders(msgspec.Struct, frozen=True):
     survey: Survey
     checks: Checks
     images: Images
+    cluster_version: Callable[[], int]
 
     def outline(self, session: str, stored: StoredPrograms, outcome: Outcome) -> Outline:
         """What this session has to do. `stored` may be newer than `outcome`."""
@@ -101,7 +110,10 @@ class Orders(msgspec.Struct, frozen=True):
             for name, each in outcome.hand_overs.items()
         ]
         revision = stored.sessions[session].revision
-        return Outline(assigned, unexpected, checked, data, sends, self.images.of(worker), revision)
+        lookups = self.images.of(worker)
+        has_side = features.SIDE_MEMBERS.in_cluster(self.cluster_version())
+        has_side &= worker.renew.knows(features.SIDE_MEMBERS)
+        return Outline(assigned, unexpected, checked, data, sends, lookups, revision, has_side)
 
     def _checked(
         self, name: str, entry: StoredRecord[Program], worker: ReportedWorker, host: str
@@ -121,7 +133,8 @@ class Orders(msgspec.Struct, frozen=True):
                 orders.append(StopInstance(*instance, row.epoch))
             else:
                 run = _run(instance, row, entry.record, outline.data.get(row.epoch))
-                orders.append(run if row.epoch in states else _for_start(run, stored))
+                order = run if row.epoch in states else _for_start(run, stored)
+                orders.append(_with_side(order, entry.record) if outline.has_side else order)
         unexpected = (states[epoch] for epoch in outline.unexpected)
         orders += (StopInstance(state.name, state.slot, state.epoch) for state in unexpected)
         sends = dict(outline.sends)
@@ -150,6 +163,12 @@ def _for_start(run: RunInstance, stored: StoredPrograms) -> Order:
     if run.digests is None and run.task.members:
         run = replace(run, digests=digests_of(program))
     return replace(run, delay_s=start_delay_s(stored, instance))
+
+
+def _with_side(order: Order, program: Program) -> Order:
+    if not isinstance(order, RunInstance) or order.digests is None:
+        return order
+    return replace(order, digests=replace(order.digests, side=side_members(program)))
 
 
 def _check(row: _Checked, program: Program, send: DataOrder | None) -> CheckProgram:

@@ -25,6 +25,7 @@ from muster.scheduler.commands.progress import (
 )
 from muster.scheduler.commands.waiting import NotDone, Progress, Stall
 from muster_protocol.programs.rollouts import UP_S
+from muster_protocol.programs.side_members import side_members
 from muster_protocol.programs.workloads import is_agent
 from muster_protocol.scheduler.gpus import needs_more_gpus
 from muster_protocol.scheduler.progress_notes import step_of
@@ -153,7 +154,7 @@ class Start:
         for instance in instances:
             if _has_crashed(instance) and _is_new(row, instance):
                 raise _has_ended(context, row, instance)
-        others = [instance for instance in instances if not is_up(row, instance)]
+        others = [each for each in instances if not is_up(row, each, is_move=bool(self._slots))]
         if instances and not others:
             return None
         current = activities((row, instance) for instance in others)
@@ -222,7 +223,7 @@ def until_moved(context: Context, name: str, to: str) -> None:
 
     def classify(result: ProgramsResult) -> Progress:
         for row, instance in waiting.instances_of(result):
-            if instance.node == to and is_up(row, instance):
+            if instance.node == to and is_up(row, instance, is_move=True):
                 return "done"
             ended = instance.ended
             first = first_epochs.setdefault(instance.copy, ended.epoch if ended else 0)
@@ -250,11 +251,16 @@ def not_moved(name: str, to: str, result: ProgramsResult) -> NotDone:
     return NotDone(f"{name} has not moved: {notes[0]}", hint)
 
 
-def is_up(row: ProgramRow, instance: InstanceRow, *, min_age_s: float = UP_S) -> bool:
-    """Whether an instance runs the present version, and has done so for long enough."""
+def is_up(
+    row: ProgramRow, instance: InstanceRow, *, min_age_s: float = UP_S, is_move: bool = False
+) -> bool:
+    """Whether an instance runs the present version, and has done so for long enough. A move
+    waits for no side member, and a start only until its first failure."""
     if not instance.judged.is_up or row.program is None or not _is_new(row, instance):
         return False
-    if any(each.state in ("waiting", "starting", "stopping") for each in instance.members):
+    side = side_members(row.program)
+    awaited = [m for m in instance.members if not (m.name in side and (is_move or m.restarts))]
+    if any(each.state in ("waiting", "starting", "stopping") for each in awaited):
         return False
     return is_agent(row.program.task) or (instance.age_s or 0.0) >= min_age_s
 

@@ -9,6 +9,9 @@ do. Too many fail the group, so that it can move. While an earlier member is not
 that one may be the cause, and has its own limit. Without a health check, such a member is up only
 after it has run for a while. Otherwise, a crash loop would count as a healthy group.
 
+**A side member** (`programs.side_members`) restarts without a limit, and the group is up without
+it. It only fails a group that cannot come up, because a later member waits for it.
+
 **A member that may finish** (`Task.restart`) restarts alone, but not after a success, or never.
 The group then goes on without it.
 
@@ -243,9 +246,12 @@ class Group:
     def _report_health(self) -> None:
         if self.is_up.is_set() or self.problem:  # without a problem, the group would count as up
             self._report(HealthChecked(self._run.epoch, self.problem, may_go_on=True))
-        up = [each for each in self._members.values() if each.is_up and not each.is_outdated]
-        is_troubled = self.problem and not is_up_despite_problem(self._run.task)
-        if len(up) == len(self._run.task.members) and not (is_troubled or self._must_stop.is_set()):
+        task = self._run.task
+        needed = [self._members.get(name) for name in task.member_names if not self._is_side(name)]
+        are_up = all(each and each.is_up and not each.is_outdated for each in needed)
+        has_problem = any(each and each.problem and not each.outcome for each in needed)
+        is_troubled = has_problem and not is_up_despite_problem(task)
+        if are_up and not (is_troubled or self._must_stop.is_set()):
             self.is_up.set()
         self._changed()
 
@@ -271,7 +277,8 @@ class Group:
             member.failures = _count_failure(task, member.failures, status, lived_s)
             if self._is_excused(member):
                 member.failures = min(member.failures, EXCUSED_FAILURES_MAX)
-            if not task.restarts_alone or member.failures >= FAILURES_MAX:
+            is_spared = self._is_side(member.name) and self.is_up.is_set()
+            if not task.restarts_alone or (member.failures >= FAILURES_MAX and not is_spared):
                 self._fail(member, status, member.failures)
                 return
             # It has to outlive its last start clearly, or each round of a loop would count as up.
@@ -293,11 +300,14 @@ class Group:
         self._set_up(member, _ending(status) if has_failed else "")
         return True
 
+    def _is_side(self, name: str) -> bool:
+        return self._run.digests is not None and name in self._run.digests.side
+
     def _is_excused(self, member: Member) -> bool:
         """Whether an earlier member is not up, and may be the cause of this one's failure."""
         names = self._run.task.member_names
         earlier = (self._members.get(name) for name in names[: names.index(member.name)])
-        return not all(each is not None and each.is_up for each in earlier)
+        return not all(each and (each.is_up or self._is_side(each.name)) for each in earlier)
 
     async def _run_to_end(self, member: Member, settle_s: float) -> ExitStatus:
         async with trio.open_nursery() as nursery:

@@ -446,3 +446,46 @@ async def test_overlapping_updates_end_with_the_last_and_spare_the_unchanged(
         cycle = [f"start {name}", f"{name} has ended"]
         events = [each for each in host.events if each in cycle]
         assert events == cycle * (len(events) // 2), "it never runs twice"
+
+
+def with_mailer(*later: Task) -> Host:
+    """A group whose second member is a side member."""
+    alone = Task(name="web", command=("x",), health=Health(command=("x",)), restarts_alone=True)
+    members = (alone, replace(alone, name="mailer"), *later)
+    host = Host(members)
+    run = order(members)
+    host.group.update(replace(run, digests=replace(run.digests, side=("mailer",))))
+    return host
+
+
+async def crash_for_an_hour(host: Host, name: str) -> None:
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(host.run)
+        await trio.sleep(1)
+        host.running["web"].works()
+        for _ in range(360):
+            await trio.sleep(10)
+            host.running[name].end.set()
+        nursery.cancel_scope.cancel()
+
+
+async def test_a_side_member_fails_alone_for_ever(autojump_clock) -> None:
+    host = with_mailer()
+    await crash_for_an_hour(host, "mailer")
+    assert host.group.is_up.is_set()
+    assert (host.ended, host.events.count("start web")) == (None, 1)
+    assert host.events.count("start mailer") > 40
+    assert code_of(host.group.problem) is Code.MEMBER_RESTARTS
+
+
+async def test_a_server_before_a_side_member_still_fails_its_group(autojump_clock) -> None:
+    host = with_mailer()
+    await crash_for_an_hour(host, "web")
+    assert host.ended.why == "web failed 10 times in a row"
+
+
+async def test_a_side_member_fails_a_group_that_cannot_start_without_it(autojump_clock) -> None:
+    host = with_mailer(Task(name="last", command=("x",)))
+    await crash_for_an_hour(host, "mailer")
+    assert not host.group.is_up.is_set()
+    assert host.ended.why == "mailer failed 10 times in a row"
