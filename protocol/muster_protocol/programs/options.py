@@ -75,17 +75,19 @@ class Option(msgspec.Struct, frozen=True):
 
     def is_set_in(self, program: Program) -> bool:
         """Whether the program or one of its members has another value than the default."""
-        members = (Program(task=member) for member in program.task.members)
-        return any(self.value_in(each) is not None for each in (program, *members))
+        if self.value_in(program) is not None:
+            return True
+        members = program.task.members
+        return bool(members) and any(self.is_set_in(Program(task=each)) for each in members)
 
     def value_in(self, program: Program) -> Any:
         """The stored value, or None if it is the default."""
         if not self.path:
             return None
-        outer = {"program": program, "task": program.task, "data": program.data}
-        record = outer[self.part] if self.part in outer else getattr(program.task, self.part)
-        value = getattr(record, self.field, None)
-        return None if value == getattr(DEFAULTS[self.part], self.field) else value
+        part, _, field = self.path.partition(".")
+        owner = program if part in ("task", "data") else program.task
+        value = getattr(program if part == "program" else getattr(owner, part), field, None)
+        return None if value == getattr(DEFAULTS[part], field) else value
 
 
 SECTIONS: Final[Mapping[str, tuple[Option, ...]]] = {
