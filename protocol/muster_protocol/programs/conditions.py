@@ -33,6 +33,11 @@ class _Condition(msgspec.Struct, frozen=True, tag_field="kind", tag=str.lower):
         return cls(str(reason), cause_of(reason), for_s, **fields)
 
     @property
+    def kind(self) -> str:
+        """Its name for users, and in JSON."""
+        return type(self).__name__.lower()
+
+    @property
     def reason(self) -> Reason:
         return received(self.why, self.cause, {})
 

@@ -17,6 +17,7 @@ from muster_protocol.programs.reasons import Code, Reason, code_of
 from muster_protocol.programs.records import Allocation, Drain, Program, StoredRecord
 from muster_protocol.programs.requirements import is_too_new
 from muster_protocol.programs.wording import say
+from muster_protocol.programs.workloads import is_address
 from muster_protocol.scheduler.capacity import Memory, Shortage
 from muster_protocol.scheduler.gpus import GpuUsage
 from muster_protocol.scheduler.placement import (
@@ -382,7 +383,7 @@ class Hosts:
         host = self._candidate(NodeId(node), name, program)
         if reason := excluded(program, host):
             return reason
-        return (host.fit or "") if program.task.where else ""
+        return (host.fit or "") if is_address(program.task) else ""
 
     def _candidate(
         self,

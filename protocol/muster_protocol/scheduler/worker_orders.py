@@ -28,6 +28,7 @@ from muster_protocol.programs.images import ImageLookup
 from muster_protocol.programs.members import digests_of
 from muster_protocol.programs.records import Program, StoredRecord
 from muster_protocol.programs.side_members import side_members
+from muster_protocol.programs.workloads import is_group
 from muster_protocol.scheduler.backends import start_delay_s
 from muster_protocol.scheduler.checks import Checks, never_runs
 from muster_protocol.scheduler.held import is_superseded, may_stay
@@ -146,7 +147,7 @@ class Orders(msgspec.Struct, frozen=True):
 
 def _run(key: InstanceKey, row: _Assigned, program: Program, data: DataOrder | None) -> RunInstance:
     task = program.task
-    digests = digests_of(program) if task.members and row.version == program.version else None
+    digests = digests_of(program) if is_group(task) and row.version == program.version else None
     return RunInstance(*key, row.epoch, row.version, task, data=data, digests=digests)
 
 
@@ -160,7 +161,7 @@ def _for_start(run: RunInstance, stored: StoredPrograms) -> Order:
     if run.data is None and (origin := allocation.origin) is not None:
         data = DataOrder(lost=origin.lost, base=origin.base, rules=program.image_rules)
         run = replace(run, data=replace(data, is_trial=stored.is_gated(instance)))
-    if run.digests is None and run.task.members:
+    if run.digests is None and is_group(run.task):
         run = replace(run, digests=digests_of(program))
     return replace(run, delay_s=start_delay_s(stored, instance))
 

@@ -43,7 +43,7 @@ DEFECTS: Final = {
     # The ingress sends requests to an instance that has not passed its health check.
     "wrong": Defect(
         "muster_protocol/scheduler/backends.py",
-        "if state is None or state.phase is not Phase.RUNNING:",
+        "if state is None or not condition_of(program, state).is_up:",
         "if state is None:",
         "sick:front",
     ),

@@ -19,7 +19,6 @@ from muster.health.monitor.problems import problems_of
 from muster.runtime.host import HostState
 from muster.version import __version__
 from muster_protocol.base.wire.membership import MemberState
-from muster_protocol.programs.conditions import Down, Impaired, Serving, Starting
 from muster_protocol.store.quorum import Standing
 from muster_protocol.store.raft.events import Role
 from muster_protocol.types import Severity
@@ -219,8 +218,8 @@ def _programs(
 
 def _conditions(node: HealthHandlerContext) -> Iterable[Sample]:
     for name, condition in node.program_conditions.items():
-        for kind in (Serving, Starting, Impaired, Down):
-            yield (name, kind.__name__.lower()), float(isinstance(condition, kind))
+        for kind in ("serving", "starting", "impaired", "down"):
+            yield (name, kind), float(condition.kind == kind)
 
 
 def _group_members(field: str) -> Callable[[HealthHandlerContext], Iterable[Sample]]:

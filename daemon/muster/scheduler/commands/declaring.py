@@ -18,7 +18,6 @@ from muster.scheduler.commands.local_files import LocalFiles
 from muster.scheduler.commands.option_tables import from_table
 from muster.scheduler.commands.run_options import add_options, fields_of, given
 from muster_protocol.errors import UsageError
-from muster_protocol.programs.members import may_share_port_names
 from muster_protocol.programs.records import (
     BTRFS_INTERVAL_S,
     NAME,
@@ -198,6 +197,8 @@ def _member(args: argparse.Namespace, local: LocalFiles) -> Task:
 def _named_ports(tables: list[argparse.Namespace], task: Task) -> dict[str, int]:
     """`Program.ports`. A range counts with its first port. Where members share a name, the last one
     has it, but only in a group that a release could declare. Errors: UsageError."""
+    from muster_protocol.programs.members import may_share_port_names
+
     ports: dict[str, int] = {}
     for table in tables:
         services = [port for port in table.port if port.published.is_service]

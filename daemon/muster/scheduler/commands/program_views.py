@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from muster.control.cli.render import VALUE_SHOWN, Block, Styled, Table, age
-from muster_protocol.programs.conditions import Impaired
 from muster_protocol.programs.reasons import LOADS, Plain, cause_of, code_of
 from muster_protocol.programs.records import Container, Task
 from muster_protocol.programs.workloads import (
@@ -106,7 +105,7 @@ def with_members(result: ProgramsResult) -> list[Block]:
     rows = [
         [
             each.name,
-            _state("impaired" if isinstance(each.judged, Impaired) else each.state),
+            _state("impaired" if each.judged.kind == "impaired" else each.state),
             instance.node,
             str(each.restarts),
             each.image or "-",
@@ -194,7 +193,7 @@ def _slot(row: ProgramRow, instance: InstanceRow) -> str:
 def _shown_state(state: str, instances: list[InstanceRow]) -> str:
     """The state as `muster ps` shows it. In JSON, an agent that is loading stays `waiting` or
     `starting`, and an impaired instance `running`."""
-    if state == "running" and any(isinstance(each.judged, Impaired) for each in instances):
+    if state == "running" and any(each.judged.kind == "impaired" for each in instances):
         return "impaired"
     is_loading = any(code_of(instance.reason) in LOADS for instance in instances)
     is_pending = state in ("waiting", "starting")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from functools import partial
 from types import SimpleNamespace
 
 import msgspec
@@ -10,6 +11,7 @@ import pytest
 
 from muster.scheduler.handlers.deploy_rights import check_code
 from muster_protocol.access.rights import rights_of
+from muster_protocol.base.features import Feature
 from muster_protocol.control.programs import PutParams
 from muster_protocol.errors import Refused, UsageError
 from muster_protocol.programs.dependencies import stored_files, with_digests
@@ -164,5 +166,8 @@ def test_an_older_worker_is_never_asked_to_fetch_ahead():
     stored = SimpleNamespace(programs={"app": StoredRecord(1, Program(task=MODEL))}, drains={})
     for version, expected in [(5, []), (6, ["app"])]:
         facts = SimpleNamespace(labels={}, gpus=())
-        renew = SimpleNamespace(version=version, facts=facts, load=None, is_leaving=False)
+        knows = partial(Feature.in_worker, version=version)
+        renew = SimpleNamespace(
+            knows=knows, known_version=version, facts=facts, load=None, is_leaving=False
+        )
         assert Checks().of(SimpleNamespace(node="0", renew=renew), "h0", stored) == expected

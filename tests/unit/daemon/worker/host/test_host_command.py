@@ -171,7 +171,7 @@ def test_a_program_with_grants_does_not_start_without_its_token(commands: Comman
         (["nobody", "root"], Task(command=("x",)), False),
         (["nobody", "root"], Task(members=(Task(command=("x",), user="root"),)), True),
         (["root"], Task(command=("x",), container=Container(image="x")), False),
-        (["root"], Task(address="192.0.2.1/24"), False),
+        (["root"], Task(address="192.0.2.1/24", where=("x",)), False),
         ([], Task(command=("x",)), False),
     ],
 )
