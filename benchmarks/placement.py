@@ -41,6 +41,7 @@ from muster_protocol.scheduler.director import NEW_LEADER_DELAY_S, Director
 from muster_protocol.scheduler.overview import OverviewRequest
 from muster_protocol.scheduler.stored import StoredPrograms
 from muster_protocol.store.commands import Put
+from muster_protocol.store.versions import NEWEST
 from muster_protocol.types import NodeId
 
 _RENEWALS: Final[Decoder[WorkerRenewal]] = Decoder(WorkerRenewal)
@@ -73,7 +74,9 @@ class Leader:
         took_s = 0.0
         for node, load in self._loads.items():
             states = self._states[node]
-            renew = WorkerRenewal(self._number, node, False, HostFacts("b"), load, states, fits)
+            renew = WorkerRenewal(
+                self._number, node, False, HostFacts("b"), load, states, fits, version=NEWEST
+            )
             data = encode(renew)
             began = time.process_time()
             self._director.worker_sessions.receive(node, _RENEWALS.decode(data), self._now)
