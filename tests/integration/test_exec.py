@@ -66,6 +66,15 @@ def test_all_streams_and_the_exit_code_arrive(node, transport, request):
     assert (code, out == data, errors) == (42, True, "b\n")
 
 
+def test_a_terminal_damages_no_data_in_silence(node):
+    data = b"x" * 10_000 + b"\n\x03\x04\r\n"
+    code, out, note = run(node, "-it", "shop", "cat", stdin=data)
+    assert (code, out, "-t is ignored" in note) == (0, data, True)
+    code, out, note = run(node, "-nt", "shop", "echo")
+    assert (code, out, "carriage returns" in note) == (0, b"\r\n", True)
+    assert run(node, "-tt", "shop", "--", "test", "-t", "0") == (0, b"", "")
+
+
 def test_a_reader_that_waits_holds_the_command_back(node):
     size = 20 * WINDOW * CHUNK_BYTES
     script = f"echo $$ >&2; exec head -c {size} /dev/zero"

@@ -30,10 +30,17 @@ class Given:
         self.values: dict[str, Any] = {}
         self.repeated: dict[str, None] = {}
         """Those that got two different values, in their order."""
+        self.warnings: list[str] = []
+        """About words that may be meant for muster or for the user's command."""
 
     def add(self, option: str, value: Any) -> None:
         if self.values.setdefault(option, value) != value:
             self.repeated[option] = None
+
+    def add_parts(self, option: str, parts: dict[str, Any]) -> None:
+        """Add a value such as `24h,7d`, whose parts may also be given one by one."""
+        for name, value in parts.items():
+            self.add(f"{option} for {name}", value)
 
 
 class Misused(UsageError):
@@ -73,14 +80,16 @@ class Parser(argparse.ArgumentParser):
         super().__init__(*args, **kwargs)
         self.examples = examples
         self._takes_command = False
+        self._late_options: tuple[str, ...] = ()
         self.usual_verb = ""
         """The verb before a first word that is none: `muster data wiki` shows wiki."""
         self.given = Given()
         """The verbs' parsers share it."""
 
-    def add_command(self, **kwargs: Any) -> None:
-        """Take a command, which follows `--`. argparse itself finds it only if no option stands
-        between it and the arguments before."""
+    def add_command(self, *, late_options: Iterable[str], **kwargs: Any) -> None:
+        """Take a command after one positional argument. `late_options` and `--socket` are muster's
+        even at the end of that command, unless `--` comes before it (`command_words`)."""
+        self._late_options = ("--socket", *late_options)
         self.add_argument("command", nargs="*", metavar="-- COMMAND", **kwargs)
         self._takes_command = True
 
@@ -108,11 +117,18 @@ class Parser(argparse.ArgumentParser):
             args = [*args, self.usual_verb]  # so that the error names what that verb lacks
         if not self._takes_command:
             return self._with_late_arguments(*super().parse_known_args(args, namespace))
-        if "--" not in args:
-            return super().parse_known_args(args, namespace)
-        index = args.index("--")
-        parsed, unknown = super().parse_known_args(args[:index], namespace)
-        parsed.command += args[index + 1 :]
+        return self._with_command(args, namespace)
+
+    def _with_command(self, args: Sequence[str], namespace: Any) -> Any:
+        from muster.control.cli.command_words import divide
+
+        actions = self._option_string_actions.items()
+        takes_value = {name: each.nargs != 0 for name, each in actions if each.dest != "help"}
+        ours, command, warning = divide(args, takes_value, late_options=self._late_options)
+        parsed, unknown = super().parse_known_args(ours, namespace)
+        parsed.command = [*parsed.command, *command]
+        if warning:
+            self.given.warnings.append(warning)
         return parsed, unknown
 
     def _with_late_arguments(self, parsed: Any, unknown: list[str]) -> Any:
@@ -144,6 +160,8 @@ class Parser(argparse.ArgumentParser):
             for word in arg_strings:
                 name = word.partition("=")[0]
                 self.given.add(f"{option} {name}".lstrip(), word)
+        elif isinstance(value, dict):
+            self.given.add_parts(option, value)
         elif option and type(action) is self._registry_get("action", "store"):
             self.given.add(option, value)
         return value
@@ -188,11 +206,13 @@ def values_of(parsed: argparse.Namespace) -> dict[str, Any]:
 
 
 def take_warnings(parsed: argparse.Namespace) -> list[str]:
-    """A line for each option of a parser's result that was repeated since the last call."""
+    """The warnings about a parser's result since the last call, such as of repeated options."""
     given: Given = getattr(parsed, GIVEN)
-    repeated = given.repeated
+    lines = [f"{each} is given more than once: the last value counts" for each in given.repeated]
+    lines += given.warnings
     given.repeated = {}
-    return [f"{option} is given more than once: the last value counts" for option in repeated]
+    given.warnings = []
+    return lines
 
 
 def suggestion(word: str, words: Iterable[str]) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import stat
 from typing import TYPE_CHECKING
 
 from muster.control.cli.context import Command, Context
@@ -24,7 +25,9 @@ muster exec web --instance 1                  # a shell
 
 def arguments(parser: Parser) -> None:
     parser.add_argument("name", metavar="NAME[/MEMBER]", help="a program, or a member of a group")
-    parser.add_command(help="the command with its arguments (default: sh)")
+    parser.add_command(
+        late_options=("--instance",), help="the command with its arguments (default: sh)"
+    )
     parser.add_argument(
         "--instance", metavar="I", default="", help="see muster ps (default: the first healthy one)"
     )
@@ -35,8 +38,10 @@ def arguments(parser: Parser) -> None:
     terminal.add_argument(
         "-t",
         "--tty",
-        action="store_true",
-        help="give the command a terminal (default: if input, output and errors are terminals)",
+        action="count",
+        default=0,
+        help="give the command a terminal (default: if input, output and errors are terminals); "
+        "if the input is a file or a pipe, that takes -tt",
     )
     terminal.add_argument("-T", "--no-tty", action="store_true", help="give it no terminal")
     stdin = parser.add_mutually_exclusive_group()
@@ -52,12 +57,12 @@ def arguments(parser: Parser) -> None:
 def run(args: argparse.Namespace, context: Context) -> int:
     from muster.client._exec import ExecSession
     from muster.client.calls import TIMEOUT_S
-    from muster.scheduler.commands.exec_stdio import STREAMS, attach, window_size
+    from muster.scheduler.commands.exec_stdio import attach, window_size
     from muster_protocol.control.exec import ExecParams
 
     if context.as_json:
         raise UsageError("muster exec has no --json: it prints only what the command writes")
-    has_tty = args.tty or (all(map(os.isatty, STREAMS)) and not (args.no_tty or args.no_stdin))
+    has_tty = _gets_terminal(args, context)
     name, _, member = args.name.partition("/")
     params = ExecParams(
         name=name,
@@ -76,6 +81,33 @@ def run(args: argparse.Namespace, context: Context) -> int:
     if ended.reason:
         context.terminal.error(ended.reason)
     return ended.code
+
+
+def _gets_terminal(args: argparse.Namespace, context: Context) -> bool:
+    """A terminal changes the bytes that pass through it, and many users type `-it` by habit."""
+    from muster.scheduler.commands.exec_stdio import STDIN, STDOUT, STREAMS
+
+    if not args.tty:
+        return all(map(os.isatty, STREAMS)) and not (args.no_tty or args.no_stdin)
+    if args.tty > 1:
+        return True
+    if _carries_data(STDIN) and not args.no_stdin:
+        context.terminal.note(
+            "-t is ignored, because a terminal would damage the input from a file or a pipe: "
+            "-tt forces one"
+        )
+        return False
+    if _carries_data(STDOUT):
+        context.terminal.note(
+            "with -t, the redirected output gets carriage returns and the command's errors: "
+            "leave out -t for an exact copy"
+        )
+    return True
+
+
+def _carries_data(stream: int) -> bool:
+    """Whether it is a file, a pipe or a socket, and not a terminal or /dev/null."""
+    return not stat.S_ISCHR(os.fstat(stream).st_mode)
 
 
 EXEC = Command(run, EXAMPLES, arguments)

@@ -77,7 +77,9 @@ def arguments(parser: Parser) -> None:
     listing.add_argument("prefix", nargs="?", default="", metavar="PREFIX")
     listing.add_argument("-q", "--quiet", action="store_true", help="show only the keys")
     watching = add("watch", "show a key, and watch it for changes")
-    watching.add_command(help="run this each time, instead of showing changes")
+    watching.add_command(
+        late_options=("--",), help="run this each time, instead of showing changes"
+    )
     watching.epilog = WATCH_HELP
     for name, place in (("add", "to"), ("remove", "from")):
         add(name, f"{name} elements {place} a set").add_argument(

@@ -108,7 +108,9 @@ def arguments(parser: Parser) -> None:
     watching.add_argument(
         "--after", type=count, metavar="REVISION", help="begin after this revision (default: now)"
     )
-    watching.add_command(help="run this each time, instead of showing changes")
+    watching.add_command(
+        late_options=("--after", "--"), help="run this each time, instead of showing changes"
+    )
     watching.epilog = WATCH_HELP
 
 

@@ -57,7 +57,7 @@ def _command_arguments(parser: Parser) -> None:
         metavar="TIME",
         help="give up after this time (default: never)",
     )
-    parser.add_command()
+    parser.add_command(late_options=("--wait", "--places", "--value", "--"))
 
 
 def _wait_timeout(text: str) -> float:
