@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 import signal
 import subprocess
@@ -20,6 +21,7 @@ from muster.client.batches import flow
 from muster.node.commands.local_cluster import LocalCluster, wait_for
 from muster_protocol.agents.batches import ABANDONED_AFTER_S
 from muster_protocol.limits import BLOB_RESERVE_BYTES
+from testkit import object_graphs
 from testkit.blobs import server_of, transient_bytes
 from testkit.daemons import IN_TIME_S, muster, with_workers
 
@@ -74,6 +76,18 @@ X, texts = np.ones(5 * 10**6, np.uint8), [f"{n:1000}" for n in range(5_000)]
 with joblib.parallel_config(backend="muster", pool="pool"):
     calls = (joblib.delayed(lambda a, b: len(a[0]) + len(b))([X], b=texts) for _ in range(20))
     assert joblib.Parallel(batch_size=1)(calls) == [5_005_000] * 20
+"""
+
+GRAPHS = """
+import os, joblib, muster.joblib
+
+def results(**backend):
+    with joblib.parallel_config(**backend):
+        parallel = joblib.Parallel(2, initializer=lambda: os.environ.update(MODE="strict"))
+        return parallel([*map(random_call, range(500)), joblib.delayed(os.getenv)("MODE")])
+
+pairs = zip(results(backend="muster", pool="pool"), results(), strict=True)
+assert not (seeds := [seed for seed, (ours, theirs) in enumerate(pairs) if ours != theirs]), seeds
 """
 
 KILLED = """
@@ -185,6 +199,10 @@ def test_joblib_sends_its_data_to_each_host_once(nodes):
     before = written(nodes)
     assert run_script(nodes[0], JOBLIB) == 0
     assert max(written(nodes) - before) < 14 * MB
+
+
+def test_joblib_gives_the_results_of_its_default_backend_for_random_graphs(nodes):
+    assert run_script(nodes[0], inspect.getsource(object_graphs) + GRAPHS) == 0
 
 
 @pytest.mark.thorough

@@ -10,6 +10,7 @@ import contextlib
 import dis
 import functools
 import io
+import itertools
 import marshal
 import operator
 import os
@@ -19,7 +20,8 @@ import random
 import sys
 import time
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
 from types import CodeType, FunctionType, MemberDescriptorType
 from typing import Any, Final, ForwardRef, Protocol
 from weakref import WeakKeyDictionary
@@ -81,6 +83,12 @@ _IS_OURS: Final = WeakKeyDictionary[type, bool]()
 """For each class that has travelled as bytecode: whether this process has defined it. This is
 module state, because cloudpickle also tracks classes for the whole process."""
 
+ID_BYTES: Final = 16
+
+_INITIALIZED: Final[dict[bytes, Path]] = {}
+"""The id of the last initializer that this process has run, and the working directory that it has
+left. This is module state, because an initializer prepares the whole process."""
+
 
 class PoolTraceback(Exception):
     """The `__cause__` of a function's exception. Its text is the traceback in the pool."""
@@ -124,9 +132,14 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]  # it has no types
     """Keeps the file names in bytecode, for tracebacks. cloudpickle drops them."""
 
     def __init__(
-        self, value: object, python: str = PYTHON, ids: dict[int, bytes] | None = None
+        self,
+        value: object,
+        python: str = PYTHON,
+        ids: dict[int, bytes] | None = None,
+        first: Sequence[object] = (),
     ) -> None:
-        """Pickle `value`. `ids`: of the generators that a process keeps, by their addresses."""
+        """Pickle `value`. `ids`: of the generators that a process keeps, by their addresses.
+        `first`: objects in `value` with which the pickle begins."""
         file = io.BytesIO()
         buffers = list[memoryview]()
         super().__init__(file, PROTOCOL, functools.partial(_stays_in_band, buffers))
@@ -140,6 +153,13 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]  # it has no types
         """The code of all functions, also of those that travel by name."""
         self.generators = list[object]()
         """The random generators that travel with their state."""
+        self.cuts = list[int]()
+        """Where each of `first` ends."""
+        for each in first:
+            self.dump(each)  # it stays in the memo, so `value` only refers to it
+            file.seek(-len(pickle.STOP), io.SEEK_END)
+            file.write(pickle.POP)
+            self.cuts.append(file.tell())
         self.dump(value)
         self.data = file.getvalue()
         self.sections: list[Buffer] = [self.data, *buffers]
@@ -212,6 +232,17 @@ def _stays_in_band(buffers: list[memoryview], buffer: pickle.PickleBuffer) -> bo
 def _kept_generator(data: bytes) -> object:
     """This process's copy of a generator. `data` ends with its id, which unpickling ignores."""
     return _loads(data)
+
+
+def _initialize(load: Callable[..., object], data: Buffer, *buffers: Buffer) -> None:
+    """Load a pickle that calls an initializer, unless that was the last one in this process.
+    `data` ends with its id. Pickles name this function."""
+    id_ = bytes(data[-ID_BYTES:])
+    if id_ not in _INITIALIZED:
+        _INITIALIZED.clear()
+        load(data, *buffers)
+        _INITIALIZED[id_] = Path.cwd()
+    os.chdir(_INITIALIZED[id_])  # the pool resets it after each call
 
 
 def _reduce_memmap(array: Any) -> Any:
@@ -351,16 +382,38 @@ def pickled_input(
 ) -> tuple[list[Buffer], int]:
     """The pickle of a function or its arguments with its buffers, and a hash of the code in them.
     `is_shared`: several calls will use this pickle. Errors: as `pickled`."""
-    pickler = _Pickler(value)
+    pickler = _input_pickler(value, generators, is_shared=is_shared)
+    return _within_limit(pickler, what), hash(frozenset(pickler.codes))
+
+
+def pickled_in_pieces(
+    value: object, what: str, generators: GeneratorIds, *, first: Sequence[object]
+) -> tuple[list[Buffer], list[Buffer]]:
+    """One pickle in pieces, and its buffers. Each of `first`, which are objects in `value`, has a
+    piece that depends on nothing after it. Errors: as `pickled`."""
+    pickler = _input_pickler(value, generators, first=first)
+    data, *buffers = _within_limit(pickler, what)
+    bounds = itertools.pairwise([0, *pickler.cuts, len(data)])
+    return [memoryview(data)[start:end] for start, end in bounds], buffers
+
+
+def _input_pickler(
+    value: object,
+    generators: GeneratorIds,
+    *,
+    is_shared: bool = False,
+    first: Sequence[object] = (),
+) -> _Pickler:
+    pickler = _Pickler(value, first=first)
     code: list[FunctionType | type] = [*pickler.functions, *pickler.classes]
     if pickler.generators and code:
         # The generators that the code alone brings along are those from its outer scopes.
         outer = _Pickler(code).generators
         ids = {id(each): generators.id_of(each, code[0].__qualname__) for each in outer}
-        pickler = _Pickler(value, ids=ids)
+        pickler = _Pickler(value, ids=ids, first=first)
     for generator in pickler.generators:
         generators.note_copy(generator, is_shared=is_shared)
-    return _within_limit(pickler, what), hash(frozenset(pickler.codes))
+    return pickler
 
 
 def _within_limit(pickler: _Pickler, what: str) -> list[Buffer]:
