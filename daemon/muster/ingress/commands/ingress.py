@@ -45,7 +45,7 @@ def _arguments(parser: Parser) -> None:
         ),
         "certificate": (
             "CHAIN[,KEY]",
-            "serve this certificate, from one or two PEM files, for the names in it",
+            "serve this certificate, from one or more PEM files, for the names in it",
             {"action": "append"},
         ),
         "wait": ("T", "how long a request waits for a backend (default: 2m)", {"type": seconds}),
@@ -71,7 +71,7 @@ def _enable(args: argparse.Namespace, context: Context) -> int:
     from muster.scheduler.commands.run import await_start
     from muster_protocol.programs import ingress
 
-    fields = _declared(args)
+    fields = _declared(args, context)
     context.require("programs.put")
     rows = context.client.programs.list().programs
     before = next((row.program for row in rows if row.name == ingress.NAME), None)
@@ -89,13 +89,13 @@ def _enable(args: argparse.Namespace, context: Context) -> int:
     return code
 
 
-def _declared(args: argparse.Namespace) -> dict[str, Any]:
+def _declared(args: argparse.Namespace, context: Context) -> dict[str, Any]:
     """The parameters of `programs.put`. Errors: UsageError."""
     from muster.ingress.commands import pem_files
     from muster_protocol.programs import ingress
 
     settings = _settings(args)
-    chains = map(pem_files.chain_with_key, args.certificate or ())
+    chains = pem_files.served_chains(args.certificate or (), context.terminal.note)
     secrets = {f"certificate-{number}.pem": each for number, each in enumerate(chains, start=1)}
     program = ingress.declaration(
         settings,
