@@ -70,6 +70,16 @@ def send(job):
 muster.Client().queue("mails").consume(send, until=lambda: sent)
 """
 
+PROBE = """
+import muster
+from fastapi import FastAPI
+
+class Probe(muster.Agent):
+    @muster.action
+    def origin(self) -> str:
+        return FastAPI.__module__
+"""
+
 AGENT = """
 class Own(muster.Agent):
     @muster.action
@@ -248,13 +258,23 @@ def test_a_stock_client_reads_server_sent_events(receiver, api):
 def test_an_agent_that_sets_up_the_sdk_exports_when_it_stops(cluster, receiver, tmp_path):
     node = cluster.nodes[0]
     (tmp_path / "own.py").write_text(SET_UP + AGENT)
-    options = as_options(receiver.variables("own", delay_ms=NEVER_MS))
+    variables = receiver.variables("own", delay_ms=NEVER_MS)
+    del variables["OTEL_TRACES_EXPORTER"]
+    options = as_options(variables)
     muster(node, "run", *options, str(tmp_path / "own.py"))
     with node.client(IN_TIME_S) as client:
         w3c_id = client.agent("own", timeout_s=IN_TIME_S).call("hello")
     wait_for_line(node, w3c_id, "hello")
     muster(node, "stop", "own")
     assert outline(receiver.path_to("own/hello", w3c_id)) == [("own", "SERVER", "own/hello")]
+
+
+def test_the_imports_of_an_agent_are_instrumented(cluster, receiver, tmp_path):
+    node = cluster.nodes[0]
+    (file := tmp_path / "probe.py").write_text(PROBE)
+    muster(node, "run", "--on=n1", *as_options(receiver.variables("probe")), str(file))
+    assert "opentelemetry.instrumentation" in muster(node, "call", "probe", "origin")
+    muster(node, "rm", "probe")
 
 
 def test_a_pool_continues_the_trace_and_exports_when_it_stops(cluster, receiver, run, tmp_path):

@@ -141,9 +141,9 @@ class Process:
                 loading.unpack(fetched.content, directory)
             if code.digest:
                 loading.make_importable(directory)
-            self._make_agent = call_plain(loading.load, code)
             if code.module != CONSUMER_MODULE:  # its children run the user's code
                 call_plain(telemetry.set_up_from_environment)
+            self._make_agent = call_plain(loading.load, code)
             agent = call_plain(self._make_agent)
             loading.check_keyed(agent, code)
             longest_s = agent.longest_pure_action_s

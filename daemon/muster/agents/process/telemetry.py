@@ -18,7 +18,8 @@ a move or a rollout."""
 
 def set_up_from_environment() -> None:
     """Do what `opentelemetry-instrument` does for a command, if the program's variables name an
-    exporter, and its code has set no tracer provider."""
+    exporter, and there is no tracer provider yet. Call this before the user's code is imported,
+    because `from ... import` would keep the originals of what the instrumentations replace."""
     if os.environ.get(EXPORTER_VARIABLE, "") in ("", "none") or _spans.are_recorded():
         return
     if all(map(importlib.util.find_spec, ("opentelemetry", "opentelemetry.distro"))):
