@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from muster_protocol.errors import UsageError
+from muster_protocol.text import SAVE, NotUtf8, decode_text
 
 
 class IgnoreFiles:
@@ -45,12 +46,26 @@ class IgnoreFiles:
         if directory not in self._patterns:
             file = directory / self._name
             try:
-                text = file.read_text("utf-8-sig", "surrogateescape") if file.is_file() else ""
+                text = _text_of(file) if file.is_file() else ""
             except OSError as error:
                 raise UsageError(f"{file}: {error.strerror}") from error
             lines = (line.rstrip() for line in text.split("\n"))
             self._patterns[directory] = [line for line in lines if line and line[0] != "#"]
         return self._patterns[directory]
+
+
+def _text_of(file: Path) -> str:
+    """Single bytes may be of another encoding, as in file names. Errors: UsageError, OSError."""
+    data = file.read_bytes()
+    if file.name == ".gitignore":  # it only tells what git ignores, and git refuses no content
+        return data.decode("utf-8-sig", "surrogateescape")
+    try:
+        text = decode_text(data, errors="surrogateescape")
+    except NotUtf8 as error:
+        raise UsageError(f"{file}: {error}") from error
+    if "\0" in text:  # from `>>` in Windows PowerShell
+        raise UsageError(f"{file}: some lines are UTF-16 text: write them again, and {SAVE}")
+    return text
 
 
 def _applies(pattern: str, parts: Sequence[str], *, is_directory: bool) -> bool:

@@ -58,7 +58,7 @@ def agent_of(
     Errors: UsageError."""
     name, _, kind = module.partition(":")
     name = name.removesuffix(".py")
-    if is_code(command):
+    if is_code(command, has_module=bool(module)):
         agent, code = packed(command[0], python, name, kind, files=_files_of(command[0], without))
         return replace(agent, keyed=agent.keyed or keyed), code
     if keyed and not module:
@@ -67,12 +67,14 @@ def agent_of(
     return (agent if module else None), b""
 
 
-def is_code(command: list[str]) -> bool:
-    """Whether these arguments name a Python agent: one file, or a directory with `agent.py`. A
-    script that the kernel can run is a program."""
+def is_code(command: list[str], *, has_module: bool = False) -> bool:
+    """Whether these arguments name a Python agent: one file, or a directory with `agent.py` or with
+    `--module`. A script that the kernel can run is a program."""
     if len(command) != 1:
         return False
     path = command[0]
+    if has_module and os.path.isdir(path):
+        return True
     if not path.endswith(".py") or not os.path.isfile(path):
         return os.path.isfile(os.path.join(path, f"{MAIN}.py"))
     if not os.access(path, os.X_OK):
@@ -85,7 +87,7 @@ def why_no_code(command: list[str]) -> str:
     """Explain why arguments that look like an agent name none. Returns "" for all others."""
     path = command[0] if command else ""
     if os.path.isdir(path):
-        return f"{path}: there is no {MAIN}.py, which has the agent"
+        return f"{path}: there is no {MAIN}.py, which has the agent: name another with --module"
     if path.endswith((".py", "/")) and not os.path.exists(path):
         return f"{path}: there is no such file"
     return ""
@@ -264,7 +266,30 @@ def warnings(path: str, without: Collection[str] = ()) -> list[str]:
         f"the hosts do not get {name}, since {reason}; list it in {IGNORE_FILE} to end this warning"
         for name, reason in sorted(tree.left_out.items())
     ]
-    return [each for each in (_private_files(path, tree.files), *found) if each]
+    return [each for each in (_private_files(path, tree.files), _neighbours(path), *found) if each]
+
+
+def _neighbours(path: str) -> str:
+    """A warning if this is a single file that imports modules beside it, and else ""."""
+    import ast
+
+    if not os.path.isfile(path):
+        return ""
+    modules = []
+    for node in ast.walk(parsed(path, is_newer=True)):
+        if isinstance(node, ast.Import):
+            modules += [each.name for each in node.names]
+        elif isinstance(node, ast.ImportFrom) and node.module:
+            modules.append(node.module)
+    directory = os.path.join(os.path.dirname(path) or ".", "")
+    sources = {file for each in modules if each != name_of(path) for file in _sources(each)}
+    if not (missing := sorted(file for file in sources if os.path.isfile(directory + file))):
+        return ""
+    return (
+        f"the hosts do not get {', '.join(missing[:NAMED_MAX])}, which {path} imports: send the "
+        f"directory, with muster run {directory} --module {name_of(path)} for an agent, or with "
+        "--project for a script"
+    )
 
 
 def _private_files(path: str, files: dict[str, str]) -> str:

@@ -109,9 +109,10 @@ def advice(error: BaseException, code: AgentCode) -> str:
     """How a missing package gets to the hosts."""
     if not isinstance(error, ModuleNotFoundError) or not code.digest or error.name == code.module:
         return ""
+    own = "if it is your own module, run the directory that has it, with --module"
     if code.lock:
-        return ": add its package to the dependencies"
-    return ": muster run --deps installs packages on the hosts"
+        return f": add its package to the dependencies; {own}"
+    return f": muster run --deps installs packages on the hosts; {own}"
 
 
 def make_importable(directory: Path) -> None:

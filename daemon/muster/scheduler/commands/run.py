@@ -3,6 +3,7 @@ file."""
 
 from __future__ import annotations
 
+from itertools import takewhile
 from typing import TYPE_CHECKING, Any
 
 from muster.agents.commands import packing
@@ -98,7 +99,9 @@ def _refuse_existing(name: str, context: Context) -> None:
 
 def _names_agent(args: argparse.Namespace) -> bool:
     """Whether the first word is an agent's file or directory. A script has its own arguments."""
-    if args.image or args.project or not packing.is_code(args.command[:1]):
+    late = [word.partition("=")[0] for word in takewhile(lambda word: word != "--", args.command)]
+    has_module = bool(args.module) or "--module" in late
+    if args.image or args.project or not packing.is_code(args.command[:1], has_module=has_module):
         return False
     if not args.deps:
         return True

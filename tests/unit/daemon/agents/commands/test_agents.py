@@ -282,6 +282,28 @@ def test_an_option_after_the_file_warns_if_it_replaces_one_before_it(here: Path)
     assert outcome.stderr.count("--replicas is given more than once") == 1
 
 
+def test_a_directory_with_a_named_module_needs_no_agent_py(here: Path) -> None:
+    Path("chat.py").write_text("import json\nfrom embed import vector\n")
+    Path("embed.py").touch()
+    warning = muster("run", "chat.py", "--socket", "none").stderr
+    assert "do not get embed.py" in warning
+    assert "muster run ./ --module chat" in warning
+    assert packed("./", module="chat:Chat") == ("chat", "Chat", ["chat.py", "embed.py"])
+    for line in ("./ --module chat:Chat", "--module chat:Chat ./"):
+        outcome = muster("run", *line.split(), "--socket", "none")
+        assert (outcome.code, "embed.py" in outcome.stderr) == (3, False), outcome.stderr
+
+
+@pytest.mark.parametrize("start", [b"", b"\xff\xfe", b"*.log\n"])
+def test_an_ignore_file_in_utf_16_is_refused_unless_it_is_for_git(here: Path, start: bytes) -> None:
+    Path("agent.py").touch()
+    Path(".gitignore").write_bytes(start + "notes.env\r\n".encode("utf-16-le"))
+    assert packing.warnings(".") == []
+    Path(".gitignore").rename(".musterignore")
+    with pytest.raises(UsageError, match=r"musterignore: .* UTF-16"):
+        packed("./")
+
+
 def test_run_says_what_is_no_agent(here: Path) -> None:
     Path("jobs").mkdir()
     assert "missing.py: there is no such file" in muster("run", "missing.py").stderr
