@@ -147,8 +147,8 @@ def test_one_path_is_restored_and_no_link_is_followed(make_cluster, tmp_path):
     shutil.rmtree(top / "app/a")
     assert "aside" not in muster(node, *restore, "a/b/one")
     assert Path(json.loads(muster(node, *restore, "db", "--json"))["aside"]).read_text() == "newer"
-    muster(node, *restore, "link")
-    muster(node, *restore, "/srv/conf")
+    assert "before gone failed: db" in muster(node, *restore, "db", "--path", "gone", code=1)
+    assert muster(node, *restore, "link", "--path", "/srv/conf").count("is restored") == 2
     del saved["app/a/b/two"]
     assert files(node) == saved
 

@@ -246,7 +246,8 @@ class _Layers:
             self.values[key] = _convert(raw, kind, textual=textual)
             self.origins[key] = origin
         except msgspec.ValidationError as error:
-            in_seconds = "in seconds, without a unit" if key.endswith("_s") else ""
+            is_duration = key.endswith("_s") and not key.endswith("_per_s")
+            in_seconds = "in seconds, without a unit" if is_duration else ""
             hint = _HINTS.get(key) or _choices(raw, kind) or in_seconds
             wrong = _invalid_part(raw, kind)
             if isinstance(wrong, dict) and len(wrong) == 1 and key == "health.checks":

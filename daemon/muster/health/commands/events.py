@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-import contextlib
-import time
 from typing import TYPE_CHECKING, Any
 
 from muster.control.cli.context import Command, Context, Exit
+from muster.control.cli.moments import moment
 from muster.control.cli.parser import (
     COUNT_MAX,
-    UNITS_S,
     Misused,
     Parser,
     count,
-    seconds,
     suggestion,
 )
 from muster.control.cli.render import Block, Styled, local_time
@@ -26,9 +23,6 @@ if TYPE_CHECKING:
     from muster_protocol.control.methods import EventItem, EventsResult, LogItem
 
 LIMIT = 50
-
-AGE_MAX_S = 1e12
-"""The largest age that `--since` accepts. Users write `--since 9999w` to see everything."""
 
 EVENTS_EXAMPLES = """
 muster events                            # the newest fifty
@@ -110,23 +104,6 @@ def _check_pattern(pattern: str) -> None:
     hint = f"did you mean {near!r}?" if near in groups else suggestion(pattern, KINDS)
     there_are = f"there are: {', '.join(groups)}"
     raise Misused(f"no type of event matches {pattern!r}", hint or there_are)
-
-
-def moment(text: str) -> float:
-    """The wall seconds of a local date and time, or of an age such as `2h`."""
-    import argparse
-    import datetime
-
-    if text[-1:] in UNITS_S:
-        with contextlib.suppress(argparse.ArgumentTypeError):
-            return time.time() - seconds(text, longest_s=AGE_MAX_S)
-    try:
-        return datetime.datetime.fromisoformat(text).timestamp()
-    except (ValueError, OverflowError, OSError):
-        raise argparse.ArgumentTypeError(
-            f"{text!r} is not a valid time; examples: 30s, 10m, 2h, 3d, 2026-11-29, "
-            "'2026-11-29 03:00'"
-        ) from None
 
 
 LEVELS = ("debug", "info", "warning", "error")

@@ -37,12 +37,14 @@ def add_verbs(verbs: Verbs) -> None:
         "--at",
         metavar="TIME",
         help="required: take the newest snapshot up to this local time or age, such as "
-        "'2026-11-29 03:00' or 2h, or the snapshot with this id",
+        "'2026-11-29 03:00' or 2h; or the snapshot whose id begins so; or latest",
     )
     restore.add_argument(
         "--path",
         metavar="PATH",
-        help="restore only this file or directory; a relative path begins at the first --data",
+        action="append",
+        help="restore only this file or directory (repeatable); a relative path begins at the "
+        "first --data",
     )
 
 

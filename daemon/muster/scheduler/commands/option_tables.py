@@ -124,6 +124,8 @@ def _value(option: Option, key: str, entry: Any, given: Given) -> Any:
             given.add(f"--{option.key}", value)
         else:
             value = value + (parsed if kind.action == "extend" else [parsed])
+        if isinstance(parsed, dict):
+            given.add_parts(f"--{option.key}", parsed)
         if "=" in (option.metavar or ""):
             given.add(f"--{option.key} {text.partition('=')[0]}", text)
     return value

@@ -181,15 +181,23 @@ def stored_artifact(text: str) -> tuple[str, Artifact]:
     return name, Artifact(digest=digest(archive), file=file)
 
 
-def retention(text: str) -> tuple[int, int]:
-    """The numbers of hourly and daily snapshots, from `24h,7d`, one of the two, or `0`."""
+def retention(text: str) -> dict[str, int]:
+    """The numbers of `hours` and `days` with a snapshot, from `24h,7d`, one of the two, or `0`."""
     if text == "0":
-        return 0, 0
+        return {"hours": 0, "days": 0}
+    if weeks := re.search(r"\b([0-9]{1,6})w\b", text):
+        days = f"{7 * int(weeks[1])}d"
+        raise ArgumentTypeError(f"there are no weekly snapshots: {days} covers {weeks[0]}")
     parts = [re.fullmatch(r"([0-9]{1,6})([hd])", each.strip()) for each in text.split(",")]
-    counts = {part[2]: int(part[1]) for part in parts if part}
+    counts = {"hours" if part[2] == "h" else "days": int(part[1]) for part in parts if part}
     if len(counts) != len(parts):
         raise ArgumentTypeError(f"{text!r} is not a number of hours and days, such as 24h,7d")
-    return counts.get("h", 0), counts.get("d", 0)
+    return counts
+
+
+def _hours_and_days(values: list[dict[str, int]]) -> tuple[int, int]:
+    counts = {unit: number for value in values for unit, number in value.items()}
+    return counts.get("hours", 0), counts.get("days", 0)
 
 
 def _time_text(value: float) -> str:
@@ -247,7 +255,9 @@ KINDS: Final[Mapping[str, Kind]] = {
     "number": Kind(number),
     "gpus": Kind(positive, store=lambda gpus: {GPU: gpus}, write=lambda needs: needs[GPU]),
     "size": Kind(size, 0, write=_size_text),
-    "retention": Kind(retention, write=lambda keep: f"{keep[0]}h,{keep[1]}d"),
+    "retention": Kind(
+        retention, [], "append", _hours_and_days, lambda keep: f"{keep[0]}h,{keep[1]}d"
+    ),
     "time": Kind(seconds, write=_time_text),
     "time_or_zero": Kind(time_or_zero, write=_time_text),
     "shell": Kind(shell, write=lambda command: command[-1]),

@@ -6,7 +6,14 @@ from typing import Final
 
 from muster_protocol.access.rights import GRANTS_MAX, rights_of
 from muster_protocol.errors import UsageError
-from muster_protocol.programs.records import GPU, GPUS_MAX, Program, Task
+from muster_protocol.programs.records import (
+    GPU,
+    GPUS_MAX,
+    INGRESS_COMMAND,
+    Program,
+    Task,
+    record_bytes,
+)
 from muster_protocol.programs.rules.artifacts import why_no_artifacts
 from muster_protocol.programs.rules.broken import broken_if, first_broken
 from muster_protocol.programs.rules.groups import why_member_only, why_no_group, why_no_owner
@@ -86,7 +93,7 @@ def why_never(program: Program, size: int) -> str:
         broken_if(_why_no_deps(task) or why_no_artifacts(task)),
         broken_if(why_member_only(task) or why_no_owner(task)),
         broken_if(_why_no_grants(task)),
-        broken_if(_why_too_large(task, size)),
+        broken_if(_why_too_large(program, size)),
     ) or _why_no_parts(program)
 
 
@@ -169,12 +176,21 @@ def _why_no_grants(task: Task) -> str:
     return ""
 
 
-def _why_too_large(task: Task, size: int) -> str:
+def _why_too_large(program: Program, size: int) -> str:
     if size <= DECLARATION_BYTES_MAX:
         return ""
     reason = f"it has {size} bytes, and {DECLARATION_BYTES_MAX} fit"
+    task = program.task
     files = [file for each in (task, *task.members) for file in each.files]
-    if not files:
+    file_bytes = sum(len(file.content) for file in files)
+    secret_bytes = size - len(record_bytes(program))
+    other_bytes = size - secret_bytes - file_bytes
+    if secret_bytes > max(file_bytes, other_bytes):
+        if task.command == INGRESS_COMMAND:
+            fix = "use certificates with several names, or ACME"
+            return f"{reason}; its certificates and keys have {secret_bytes}: {fix}"
+        return f"{reason}; its secrets have {secret_bytes}"
+    if file_bytes < other_bytes:
         return reason
     largest = max(files, key=lambda file: len(file.content))
     return f"{reason}; its largest file is {largest.path!r}: {LARGE_FILES}"

@@ -417,6 +417,11 @@ def test_each_fault_is_reported_with_its_line_and_a_hint(
     assert messages.startswith(fault)
 
 
+def test_a_rate_is_not_called_a_time(tmp_path: Path) -> None:
+    (fault,) = faults(tmp_path, "[worker]\nscrub_mb_per_s = '20.5'")
+    assert fault.endswith("expected a number, not '20.5'")
+
+
 def what_is_wrong(tmp_path: Path, text: str) -> list[str]:
     """Each fault; none where it is taken."""
     try:

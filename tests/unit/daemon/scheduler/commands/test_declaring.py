@@ -11,14 +11,23 @@ from typing import Any
 
 import pytest
 
-from muster.control.cli.parser import Parser
+from muster.control.cli.parser import Parser, take_warnings
 from muster.scheduler.commands.declaring import add_options, declared, from_table
 from muster.scheduler.commands.env_files import parse_env_file
+from muster.scheduler.commands.run_options import fields_of
 from muster_protocol.base.wire.framing import Decoder
 from muster_protocol.control.programs import Declared
 from muster_protocol.errors import UsageError
+from muster_protocol.programs import ingress
 from muster_protocol.programs.declare import completed
-from muster_protocol.programs.records import ConfigFile, Container, Health, Program, record_bytes
+from muster_protocol.programs.records import (
+    ConfigFile,
+    Container,
+    Health,
+    Program,
+    Task,
+    record_bytes,
+)
 from testkit.commandline import muster
 from testkit.fake_daemon import FakeDaemon
 from testkit.page_files import BLOCK, write_block
@@ -479,3 +488,31 @@ def test_the_stack_of_the_manual_is_imported_and_accepted_with_its_edits(tmp_pat
     assert all(member.health is not None for member in (db, app, proxy))
     assert app.environment["DATABASE_URL"] == "postgres://postgres:change-me@db/postgres"
     assert [file.content for file in proxy.files] == [(tmp_path / "Caddyfile").read_bytes()]
+
+
+@pytest.mark.parametrize(
+    ("values", "keep", "warnings"),
+    [(["24h", "7d"], (24, 7), 0), (["24h,7d", "48h"], (48, 7), 1), (["7d", "0"], (0, 0), 1)],
+)
+def test_all_values_of_data_keep_count(values, keep, warnings) -> None:
+    add_options(parser := Parser())
+    typed = parser.parse_args([f"--data-keep={each}" for each in values])
+    for args in (typed, from_table({"data-keep": values})):
+        assert (fields_of(args, "data")["keep"], len(take_warnings(args))) == (keep, warnings)
+
+
+def test_weeks_of_snapshots_are_refused_with_their_days() -> None:
+    with pytest.raises(UsageError, match="no weekly snapshots: 28d covers 4w"):
+        from_table({"data-keep": "24h,7d,4w"})
+
+
+def test_a_small_file_is_not_blamed_for_a_large_declaration() -> None:
+    settings = ingress.Settings(listen="127.0.0.1")
+    proxy = ingress.declaration(settings, address="", user="u", volume="/v", acme_root=b"", on=())
+    for program, size, reason in [
+        (proxy, 70_000, "its certificates and keys have 70000"),
+        (Program(task=Task(command=("x",), files=proxy.task.files)), 70_000, "its secrets have"),
+        (Program(task=Task(command=("x" * 70_000,), files=proxy.task.files)), 0, "fit$"),
+    ]:
+        with pytest.raises(UsageError, match=reason):
+            completed(program, name="ingress", files=("a",), size=size)
