@@ -20,8 +20,7 @@ RANDOM_LINES = 70
 
 def test_a_command_gets_the_same_arguments_as_from_podman(shared_host, request):
     reference = request.getfixturevalue("podman")
-    options = "--detach", "--name=box", "--network=none", "--cgroups=disabled"
-    reference("run", *options, IMAGE, "sleep", "900")
+    reference("run", "--detach", "--name=box", "--network=none", IMAGE, "sleep", "900")
     request.addfinalizer(lambda: reference("rm", "--force", "--time=0", "box"))
     muster(shared_host, "run", "--name=box", *USER, "--", "sleep", "900")
     rng = random.Random(1)

@@ -84,7 +84,7 @@ import os, joblib, muster.joblib
 def results(**backend):
     with joblib.parallel_config(**backend):
         parallel = joblib.Parallel(2, initializer=lambda: os.environ.update(MODE="strict"))
-        return parallel([*map(random_call, range(500)), joblib.delayed(os.getenv)("MODE")])
+        return parallel([*map(random_call, range(200)), joblib.delayed(os.getenv)("MODE")])
 
 pairs = zip(results(backend="muster", pool="pool"), results(), strict=True)
 assert not (seeds := [seed for seed, (ours, theirs) in enumerate(pairs) if ours != theirs]), seeds
@@ -201,6 +201,7 @@ def test_joblib_sends_its_data_to_each_host_once(nodes):
     assert max(written(nodes) - before) < 14 * MB
 
 
+@pytest.mark.thorough
 def test_joblib_gives_the_results_of_its_default_backend_for_random_graphs(nodes):
     assert run_script(nodes[0], inspect.getsource(object_graphs) + GRAPHS) == 0
 

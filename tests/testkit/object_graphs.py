@@ -46,9 +46,10 @@ def _referred_by(value):
     return None
 
 
-def random_call(seed):
+def random_call(seed, *, with_object_arrays=False):
     """A call in joblib's form. Its collections lie around the length from which they may be a data
-    set, and its texts and arrays around the sizes from which they travel as blobs."""
+    set, and its texts and arrays around the sizes from which they travel as blobs. joblib's
+    default backend pickles an array of objects apart, so it cannot judge those."""
     rng = random.Random(seed)
     towns = [Town(None) for _ in range(5)]
     array = np.arange(rng.choice([3, 200, 40_000]))
@@ -57,7 +58,8 @@ def random_call(seed):
         items = rng.choices(objects, k=rng.choice([2, 99, 100, 300]))
         table = {Town(None): each for each in items}
         words = [f"word {number}" for number in range(len(items))]
-        made = rng.choice([items, tuple(items), table, np.fromiter(items, object), words])
+        cells = np.fromiter(items, object) if with_object_arrays else items
+        made = rng.choice([items, tuple(items), table, cells, words])
         objects += [made, made, next(iter(made))]
     for town in towns:
         town.content = rng.choice(objects)

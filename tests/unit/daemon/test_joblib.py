@@ -18,7 +18,7 @@ def run(calls, **options):
 
 
 def test_objects_that_are_one_in_the_caller_stay_one():
-    calls = [random_call(seed) for seed in range(30)]
+    calls = [random_call(seed, with_object_arrays=True) for seed in range(30)]
     assert run(calls) == [function(*args, **kwargs) for function, args, kwargs in calls]
 
 
