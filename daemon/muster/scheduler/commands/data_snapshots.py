@@ -35,7 +35,7 @@ class DataRestoreResult(msgspec.Struct, frozen=True, kw_only=True):
     path: str
     node: str
     aside: str
-    asides: dict[str, str]
+    asides: dict[str, str] = {}
 
 
 def run_snapshots(args: argparse.Namespace, context: Context) -> int:
