@@ -11,7 +11,6 @@ from __future__ import annotations
 import math
 import operator
 import os
-import pickle
 import pkgutil
 from collections.abc import Callable, Iterable
 from typing import Any, Final
@@ -72,10 +71,10 @@ class BatchPickler:
         joined = _Reduced(b"".join, ([*map(self._section, pieces)],))
         return _Reduced(_loads, (joined, *map(self._section, buffers)))
 
-    def _section(self, content: Buffer) -> bytes | pickle.PickleBuffer:
+    def _section(self, content: Buffer) -> object:
         """A copy of a piece or a buffer. A large one is shared with all that are equal."""
         kept = self._parts.input_of([content], PICKLE_BYTES_MAX)
-        return kept if isinstance(kept, bytes) else pickle.PickleBuffer(kept[0])
+        return kept if isinstance(kept, bytes) else pickling.out_of_band(kept[0])
 
 
 def _item_count(value: Any) -> int:

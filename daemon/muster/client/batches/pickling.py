@@ -219,6 +219,11 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]  # it has no types
         return NotImplemented
 
 
+def out_of_band(part: bytes | Part) -> object:
+    """Wrap a part, so that it travels beside the pickle that refers to it."""
+    return pickle.PickleBuffer(part)
+
+
 def _stays_in_band(buffers: list[memoryview], buffer: pickle.PickleBuffer) -> bool:
     view = buffer.raw()
     is_small = len(view) < BUFFER_BYTES_MIN and not isinstance(view.obj, Part)
