@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from muster.control.cli.context import Command, Context, Exit
-from muster.control.cli.moments import moment
 from muster.control.cli.parser import (
     COUNT_MAX,
     Misused,
@@ -14,6 +13,7 @@ from muster.control.cli.parser import (
     suggestion,
 )
 from muster.control.cli.render import Block, Styled, local_time
+from muster.health.commands.moments import moment
 from muster_protocol.errors import UsageError
 
 if TYPE_CHECKING:

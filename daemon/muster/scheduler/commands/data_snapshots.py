@@ -14,8 +14,8 @@ from muster.client.errors import NotFound
 from muster.control.cli import render
 from muster.control.cli.context import Context, Exit
 from muster.control.cli.failover import Interrupted
-from muster.control.cli.moments import moment
 from muster.control.cli.parser import Misused
+from muster.health.commands.moments import moment
 from muster.scheduler.commands.data_transfer import REPLY_TIMEOUT_S
 from muster_protocol.control.backups import SnapshotRow, SnapshotsResult
 from muster_protocol.errors import MusterError, UsageError

@@ -128,7 +128,7 @@ until Ctrl-C (exit code 130) or until the daemon ends (3). Times are local.
 
 
 def _logs_arguments(parser: Parser) -> None:
-    from muster.control.cli.moments import moment
+    from muster.health.commands.moments import moment
 
     parser.add_argument("name", metavar="NAME", nargs="?", help="a program")
     parser.add_argument(

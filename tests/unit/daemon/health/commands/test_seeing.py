@@ -16,7 +16,7 @@ import msgspec
 import pytest
 
 from muster.control.cli.context import Exit
-from muster.control.cli.moments import moment
+from muster.health.commands.moments import moment
 from muster.health.events.records import encode_as_record, encode_header
 from muster_protocol.control.connection import Code
 from muster_protocol.control.health import LearntRow, PaceRow, PerformanceResult, ProblemRow
