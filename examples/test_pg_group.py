@@ -118,9 +118,9 @@ class Group:
         prefix = as_postgres(self._network, number)
         subprocess.run([*prefix, *command], check=True, capture_output=True)
 
-    def muster(self, *argv: str) -> str:
+    def muster(self, *argv: str, check: bool = True) -> str:
         command = [shutil.which("muster"), "--socket", self._cluster.nodes[CLIENTS - 1].socket]
-        done = subprocess.run([*command, *argv], check=True, capture_output=True, text=True)
+        done = subprocess.run([*command, *argv], check=check, capture_output=True, text=True)
         return done.stdout
 
     def sql(self, text: str) -> list[str]:
@@ -144,11 +144,46 @@ class Group:
         (data / "standby.signal").touch()
         script = shutil.copy(Path(__file__).with_name("pg-group"), self._directory)
         variables = f"PGPASSFILE={pgpass} PGDATA={self._directory}/$MUSTER_NODE.pg"
+        delay = f"while [ -e {self._directory}/$MUSTER_NODE.late ]; do sleep 1; done"
         self.muster("kv", "put", "postgres/complete", "n1")
         self.muster("run", "-d", "--everywhere", "--name", "postgres", "--may", "use:postgres",
                     "--env", f"HOSTS={','.join(HOSTS)}", "--", "sh", "-c",
-                    f"export {variables}; exec {script}")  # fmt: skip
+                    f"export {variables}; {delay}; exec {script}")  # fmt: skip
         self.wait_until_complete()
+        self.muster("run", "-d", "--cron", "@yearly", "--name", "postgres-check",
+                    "--env", f"HOSTS={','.join(HOSTS)}", "--env", f"PGPASSFILE={pgpass}",
+                    "--", script, "check", "0")  # fmt: skip
+
+    def restart_all(self, first: str) -> None:
+        """Stop all servers, and start them again so that this host gets the lock."""
+        self.muster("stop", "postgres")
+        self.check("no primary answers")
+        late = [self._directory / f"{name}.late" for name in {"n1", "n2", "n3"} - {first}]
+        for path in late:
+            path.touch()
+        self.muster("start", "postgres")
+        wait_for(self._has_primary, RECOVERY_TIMEOUT_S, "nobody leads")
+        self.check("the primary has no standby")
+        for path in late:
+            path.unlink()
+        self.wait_until_complete()
+        assert self.muster("kv", "get", "postgres/complete").split()[0] == first
+
+    def _has_primary(self) -> bool:
+        with contextlib.suppress(subprocess.CalledProcessError):
+            return bool(self.sql("SELECT 1"))
+        return False
+
+    def check(self, reason: str) -> None:
+        """Run the job that checks the database: it fails with this reason, or with "" succeeds."""
+        self.muster("start", "postgres-check", check=False)
+
+        def is_reported() -> bool:
+            is_problem = "postgres-check has failed" in self.muster("status", check=False)
+            output = self.muster("logs", "postgres-check", "-n", "2")
+            return is_problem == bool(reason) and reason in output
+
+        wait_for(is_reported, RECOVERY_TIMEOUT_S, f"the check does not report {reason!r}")
 
     def wait_until_complete(self) -> None:
         def are_all_complete() -> bool:
@@ -223,6 +258,16 @@ def test_no_confirmed_commit_is_lost(group: Group) -> None:
     finally:
         for ledger in ledgers:
             ledger.close()
+
+
+def test_commits_work_after_a_restart_of_all_servers(group: Group) -> None:
+    """First the former primary gets the lock, and then a former standby."""
+    group.sql("CREATE TABLE ledger (entry text)")
+    for first in ("n1", "n2"):
+        group.restart_all(first)
+        group.sql(f"INSERT INTO ledger VALUES ('{first}')")
+        group.check("")
+    assert group.sql("SELECT entry FROM ledger ORDER BY entry") == ["n1", "n2"]
 
 
 def _try(group: Group, ledgers: list[Ledger], fault: str) -> None:
