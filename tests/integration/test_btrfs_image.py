@@ -1,14 +1,16 @@
 """The options with which an image is created and mounted."""
 
 import os
+import shutil
 import subprocess
 from pathlib import Path
 
 import pytest
 
-from muster.volumes.btrfs import mounting, subvolumes
+from muster.volumes.btrfs import allocation, mounting, subvolumes
 from muster.volumes.btrfs.image import Image, why_no_image
 from muster.volumes.btrfs.tools import run
+from muster_protocol.errors import LocalError
 
 pytestmark = pytest.mark.slow
 
@@ -109,3 +111,42 @@ def test_a_moved_file_has_one_name_after_a_power_cut(new_image):
 
     (live / "incoming").write_text("second")
     assert (live / "uploads/1").read_text() == "first"
+
+
+@pytest.mark.usefixtures("new_image")
+@pytest.mark.skipif(not shutil.which("mkfs.xfs"), reason="needs mkfs.xfs")
+def test_an_image_with_a_hole_grows_on_xfs_with_less_free_space_than_its_size(tmp_path):
+    disk, folder = tmp_path / "disk", tmp_path / "xfs"
+    folder.mkdir()
+    run("truncate", "--size=2G", disk)
+    run("mkfs.xfs", "-q", disk)
+    run("mount", "-o", "loop", disk, folder)
+    image = Image(folder, folder / "top")
+    try:
+        image.create(1100 * 2**20)
+        image.mount()
+        run("fallocate", "--punch-hole", "--offset=900M", "--length=50M", image.file)
+        image.grow(1300 * 2**20)
+        assert image.file.stat().st_blocks * 512 >= image.file.stat().st_size == 1300 * 2**20
+    finally:
+        mounting.release(image.top)
+        run("umount", "--lazy", folder)
+
+
+def test_an_allocation_without_effect_is_not_repeated_and_gets_advice(new_image, monkeypatch):
+    sizes = []
+
+    def like_zfs(file, _mode, start, length):
+        sizes.append(start.value + length.value)
+        os.ftruncate(file, max(sizes[-1], os.fstat(file).st_size))
+
+    monkeypatch.setattr(allocation.libc, "fallocate64", like_zfs)
+    top = new_image("a")
+    image = Image(top.parent, top)
+    image.grow(SIZE_BYTES)
+    sizes.clear()
+    image.grow(SIZE_BYTES)
+    assert not sizes
+    monkeypatch.setattr(allocation, "HOST_RESERVE_BYTES", 2**60)
+    with pytest.raises(LocalError, match="give the dataset a refreservation"):
+        image.grow(SIZE_BYTES)

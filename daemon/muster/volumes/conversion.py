@@ -21,8 +21,8 @@ from msgspec.structs import replace
 from muster.base.atomic_files import replacing
 from muster.base.process_tree import Source
 from muster.volumes.btrfs import mounting, subvolumes, tools
+from muster.volumes.btrfs.allocation import HOST_RESERVE_BYTES
 from muster.volumes.btrfs.engine import BtrfsEngine
-from muster.volumes.btrfs.image import HOST_RESERVE_BYTES
 from muster.volumes.channel import Offer
 from muster.volumes.engine import Engine, OnReport
 from muster.volumes.freeze import frozen, mapped

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import functools
 import os
 import shutil
 from collections.abc import Callable
@@ -13,11 +14,11 @@ from typing import Final
 from muster.base.atomic_files import sync_directory
 from muster.base.mounts import mounts
 from muster.volumes.btrfs import flags, subvolumes
+from muster.volumes.btrfs.allocation import allocate, can_reserve, why_no_space
 from muster.volumes.btrfs.mounting import device_at
 from muster.volumes.btrfs.tools import PACKAGES, exit_code, run, search_path
 from muster.volumes.folders import IMAGE, folder_of
 from muster_protocol.errors import LocalError
-from muster_protocol.units import format_size
 
 NODE_BYTES: Final = max(8192, os.sysconf("SC_PAGE_SIZE"))
 """A tree node of 4 KiB cannot hold the longest symbolic link, and none is smaller than a page."""
@@ -42,9 +43,6 @@ an `fsync` may wait for others to join it. The device has no direct I/O, with wh
 scattered writes of a database took twice as long. The replay of the tree log after a power cut can
 bring back the old name of a moved file, as a hard link."""
 
-HOST_RESERVE_BYTES: Final = 256 * 2**20
-"""An image leaves so much of the host's disk free, for its catalog and for the cluster's log."""
-
 SECOND_COPY_MARGIN: Final = 0.2
 """An image grows for a second copy when only this fraction is free, before pruning would begin."""
 
@@ -67,15 +65,7 @@ def why_no_image(directory: Path, size_bytes: int) -> str:
         return "the btrfs engine needs loop devices, and it has no /dev/loop-control"
     if (folder_of(directory) / IMAGE).exists():
         return ""
-    return _why_no_space(next(each for each in directory.parents if each.exists()), size_bytes)
-
-
-def _why_no_space(folder: Path, needed_bytes: int) -> str:
-    free_bytes = max(0, shutil.disk_usage(folder).free - HOST_RESERVE_BYTES)
-    if needed_bytes <= free_bytes:
-        return ""
-    needed = f"the image needs another {format_size(needed_bytes)}"
-    return f"{needed}, and {folder.resolve()} has {format_size(free_bytes)} to spare"
+    return why_no_space(next(each for each in directory.parents if each.exists()), size_bytes)
 
 
 class Image:
@@ -86,13 +76,17 @@ class Image:
         self.file = folder / IMAGE
         self.top = top
 
+    @functools.cached_property
+    def _reserves(self) -> bool:
+        return can_reserve(self.file.parent)
+
     def create(self, size_bytes: int, *, nocow: bool = False) -> None:
         new = self.file.with_suffix(".new")
         new.unlink(missing_ok=True)
         try:
             new.touch(mode=0o600)
             _write_in_place(new)
-            _allocate(new, size_bytes // _MIB * _MIB)
+            allocate(new, size_bytes // _MIB * _MIB, reserves=self._reserves)
             _format(new, NOCOW_LABEL if nocow else "")
             new.rename(self.file)
         finally:
@@ -124,7 +118,7 @@ class Image:
         status = self.file.stat()
         size_bytes = max(status.st_size, size_bytes) // _MIB * _MIB
         if status.st_size < size_bytes or status.st_blocks * 512 < size_bytes:
-            _allocate(self.file, size_bytes)
+            allocate(self.file, size_bytes, reserves=self._reserves)
         if shutil.disk_usage(self.top).total < size_bytes:
             # A balance prevents a resize, even if it is paused. This fails if there is none.
             exit_code("btrfs", "balance", "cancel", self.top)
@@ -177,11 +171,3 @@ def _format(path: Path, label: str) -> None:
     argv = "mkfs.btrfs", "--quiet", "--force", *MKFS_OPTIONS, "--label", label, path
     if all(exit_code(*argv) for _ in range(MKFS_RETRIES)):
         run(*argv)
-
-
-def _allocate(path: Path, size_bytes: int) -> None:
-    if reason := _why_no_space(path.parent, size_bytes - path.stat().st_blocks * 512):
-        raise LocalError(reason)
-    # Without support by the file system, `posix_fallocate` would write into a mounted image.
-    run("fallocate", "--length", str(size_bytes), path)
-    run("sync", path)
