@@ -39,7 +39,7 @@ from muster_protocol.scheduler.progress_notes import reworded
 from muster_protocol.scheduler.rollout import MIN_HEALTHY_S
 from muster_protocol.types import NodeId, Severity
 from muster_protocol.units import rounded_duration
-from muster_protocol.volumes.start_rules import is_lost
+from muster_protocol.volumes.start_rules import is_lost, known_losses
 
 FAILURES: Final = 3
 """From so many failures or missed runs on, it is more severe."""
@@ -411,6 +411,9 @@ def _of_lost_changes(
         until, node, path = max(stranded)
         host = names.get(node, node[:8])
         text = f"{host} keeps changes of {name} that no other host has, "
+        if not _is_known_loss(origin, node, overview.data[name].hosts[node]):
+            text = f"{host} keeps older data of {name}, and muster cannot tell whether the volume "
+            text += "has all their changes, "
         severity = Severity.WARNING
         if len(stranded) == 1 and (number := _rolled_back_on(overview, name, node, until)):
             text = f"{host} keeps what the failed version {number} of {name} wrote "
@@ -427,6 +430,13 @@ def _of_lost_changes(
                 "fetch what you need from it; muster keeps it aside before it uses that host"
             )
         yield Problem(f"data:{name}", "", severity, text, next_step, until)
+
+
+def _is_known_loss(origin: Origin, node: NodeId, data: HostData) -> bool:
+    """False if this host's data may be from a time of which the store has no history."""
+    known = known_losses(origin.lost)
+    has_failed_over = node == origin.node and origin.base < origin.before
+    return known == origin.lost or has_failed_over or is_lost(data.mark, known) or data.edits > 0
 
 
 def _rolled_back_on(overview: Overview, name: str, node: NodeId, wall: float) -> int:

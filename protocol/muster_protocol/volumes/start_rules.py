@@ -323,8 +323,14 @@ def _with(lost: Lost, low: VolumeVersion, high: VolumeVersion) -> Lost:
 
 
 def is_lost(mark: VolumeVersion, lost: Lost) -> bool:
-    """Whether a volume with this mark has changes that the newest data lack."""
+    """Whether a volume with this mark may have changes that the newest data lack."""
     return any(low < mark <= high for low, high in lost)
+
+
+def known_losses(lost: Lost) -> Lost:
+    """Without the pairs that `_begin` adds for a history that the store does not know, as after
+    `muster rm`. A volume in such a pair may be only an older replica."""
+    return tuple((low, high) for low, high in lost if low != NO_MARK or high.number)
 
 
 def arrival(

@@ -18,9 +18,13 @@ from muster_protocol.programs.records import (
 )
 from muster_protocol.scheduler.overview import DataView, Overview, is_gated
 from muster_protocol.types import NodeId
-from muster_protocol.volumes.start_rules import KnownData, Lost, is_lost
+from muster_protocol.volumes.start_rules import KnownData, Lost, is_lost, known_losses
 
 DIVERGED: Final = "an outdated directory has writes that the volume lacks: muster will set it aside"
+UNRELATED: Final = (
+    "muster cannot tell whether the volume has all writes of this older directory, "
+    "and will set it aside"
+)
 CHANGED: Final = "somebody has changed a replica: it starts no program, and will be kept aside"
 
 BLOCKED_TIMEOUT_S: Final = 10.0
@@ -105,7 +109,7 @@ def _host(
     local_problem = "" if any(each.why_not for each in data.replicas) else data.problem
     problem = sent.why_not or local_problem
     if not problem and is_lost(mark, lost):
-        problem = DIVERGED
+        problem = DIVERGED if is_lost(mark, known_losses(lost)) else UNRELATED
     if not problem and data.is_changed:
         problem = CHANGED
     return HostDataRow(

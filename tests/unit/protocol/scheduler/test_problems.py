@@ -451,3 +451,15 @@ def test_a_long_copy_between_two_runs_is_an_error() -> None:
     note = copying("n2")
     instance = replace(waits(str(note), ended=FAILED), cause=cause_of(note))
     assert of_data(instance, sends(0.0)) == down(note)
+
+
+def test_no_loss_is_claimed_for_data_from_before_the_known_history() -> None:
+    lost = (VolumeVersion(), VolumeVersion(6)), (VolumeVersion(7, 5), VolumeVersion(7, LIVE))
+    here = runs(node=HOST, origin=Origin(lost=lost))
+    for data, expected in (
+        (HostData("wiki", VolumeVersion(5, LIVE), NOON), "cannot tell"),
+        (HostData("wiki", VolumeVersion(8, 1), aside=(SetAside("/a", NOON),)), "cannot tell"),
+        (HostData("wiki", VolumeVersion(7, LIVE), NOON), "that no other host has"),
+    ):
+        ((_, text, _),) = of_data(here, DataView(hosts={NodeId("2" * 32): data}))
+        assert expected in text

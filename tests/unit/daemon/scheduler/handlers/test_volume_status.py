@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from muster.scheduler.handlers.volume_status import DIVERGED, data_row, is_replicated
+from muster.scheduler.handlers.volume_status import DIVERGED, UNRELATED, data_row, is_replicated
 from muster_protocol.errors import Refused
 from muster_protocol.programs.exchange import HostData, SentReplica
 from muster_protocol.programs.records import (
@@ -21,6 +21,7 @@ from muster_protocol.programs.records import (
 )
 from muster_protocol.scheduler.overview import DataView, InstanceView, Overview
 from muster_protocol.types import NodeId
+from muster_protocol.volumes.start_rules import KnownData, choose
 
 A, B = NodeId("a" * 32), NodeId("b" * 32)
 RUNS = Allocation(session="1", node=A)
@@ -106,3 +107,10 @@ def test_the_reason_is_reported_when_no_host_takes_a_replica() -> None:
     assert not is_replicated(full, "wiki", waited_s=1.0)  # perhaps it was only restarted
     with pytest.raises(Refused, match="wiki is not replicated: its disk is full"):
         is_replicated(full, "wiki", waited_s=10.0)
+
+
+def test_an_older_replica_of_a_removed_program_is_not_said_to_have_lost_writes() -> None:
+    known = KnownData(found={A: HostData("wiki", VolumeVersion(7, LIVE))}, revision=7)
+    allocation = replace(RUNS, origin=choose(DataRules(), Allocation(), known).origin)
+    row = data_row(overview(allocation, SentReplica(A)), "wiki", {A: "a", B: "b"})
+    assert [host.trouble for host in row.hosts] == ["", UNRELATED]
