@@ -168,3 +168,25 @@ def test_a_program_without_a_copy_waits_until_its_files_are_deployed_again(lone_
     assert "the backup lacks blobs/" in muster(node, "backup", "backups", code=1)
     assert "sent the artifact" in muster(node, "apply", "a.toml", "--yes")
     assert "running" in muster(node, "ps")
+
+
+def test_verify_replaces_damaged_files_of_an_artifact_and_of_large_code(node):
+    project = large_project("rotten")
+    agent = re.findall(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL)[0]
+    imports = "".join(f"    import {each.stem}\n" for each in project.glob("m*.py"))
+    (project / "embed.py").write_text(f"{agent}\ndef load():\n{imports}")
+    Path("weights").mkdir()
+    Path("weights/vectors.json").write_text('{"tea": [0.25]}')
+    muster(node, "run", "rotten/embed.py", "--name=rotten", "--artifact=model=weights")
+    files = [each / "files" for each in unpacked(node, "rotten")]
+    names = "vectors.json", "m7.py"
+    before = {path: path.read_text() for at in files for name in names for path in at.rglob(name)}
+    assert len(before) == 2
+    for path, text in before.items():
+        path.chmod(0o644)
+        path.write_text(text[::-1])
+    assert muster(node, "blobs", "rotten", "--verify", code=1).count("failed its last check") == 2
+    assert {path: path.read_text() for path in before} == before
+    assert "replaced the damaged file 'vectors.json'" in muster(node, "logs", "rotten")
+    muster(node, "blobs", "rotten", "--verify")
+    muster(node, "rm", "rotten")

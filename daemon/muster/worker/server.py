@@ -77,7 +77,8 @@ class Server(msgspec.Struct, eq=False, kw_only=True):
     serve_archive: Callable[[Frames], Awaitable[None]]
     serve_code: Callable[[Frames], Awaitable[None]]
     serve_exec: Callable[[Frames], Awaitable[None]]
-    """These five take over a connection with their purpose."""
+    serve_files: Callable[[Frames], Awaitable[None]]
+    """These six take over a connection with their purpose."""
     _stamp: int = msgspec.field(default_factory=read_stamp)
     _renewal: WorkerRenewal | None = None
     """The newest one, until it is sent. It replaces those that were not sent."""
@@ -160,16 +161,16 @@ class Server(msgspec.Struct, eq=False, kw_only=True):
             _check_user(stream)  # the other purposes decide what runs here
             if purpose in ("agents", "scope"):
                 await self.serve_agents(frames, hello)
-            elif purpose == "data":
-                await self.serve_volume(frames)
-            elif purpose == "code":
-                await self.serve_code(frames)
-            elif purpose == "archives":
-                await self.serve_archive(frames)
-            elif purpose == "exec":
-                await self.serve_exec(frames)
             else:
-                await self._exchange(frames)
+                services = {
+                    "data": self.serve_volume,
+                    "code": self.serve_code,
+                    "archives": self.serve_archive,
+                    "exec": self.serve_exec,
+                    "files": self.serve_files,
+                    "renewals": self._exchange,
+                }
+                await services[purpose](frames)
         except* RemoteError as errors:
             self.logger.warning("connection.refused", why=str(first_of(errors)))
         except* trio.BrokenResourceError:

@@ -14,6 +14,8 @@ connections of its own, so that a flood of log lines cannot hold up a lease.
     archives   the export or import of a volume (`archives`)
     code       the daemon sends a `StoredCode`, which the worker has asked for with `CodeWanted`
     exec       a command in an instance (`exec`)
+    files      the daemon sends `VerifyFiles`, the worker `FilesVerified`. A worker that does not
+               know this purpose closes the connection
 
 Daemon and worker may have different releases, because an upgrade does not restart the worker. So
 fields are only appended.
@@ -42,7 +44,9 @@ LINES_MAX: Final = 500
 class WorkerHello(msgspec.Struct, frozen=True, array_like=True):
     """The first frame."""
 
-    purpose: Literal["renewals", "logs", "agents", "data", "archives", "scope", "code", "exec"]
+    purpose: Literal[
+        "renewals", "logs", "agents", "data", "archives", "scope", "code", "exec", "files"
+    ]
     wants_scope: bool = False
     process: str = ""
 
@@ -66,6 +70,18 @@ class StoredCode(msgspec.Struct, frozen=True, array_like=True):
     content: bytes | None = None
     error: str = ""
     owner: str = ""
+
+
+class VerifyFiles(msgspec.Struct, frozen=True, array_like=True):
+    """Check and repair the unpacked blobs of this program, or with "" those of all."""
+
+    owner: str
+
+
+class FilesVerified(msgspec.Struct, frozen=True, array_like=True):
+    """`failed`: the owner and the digest of each blob whose files were not found intact."""
+
+    failed: tuple[tuple[str, str], ...]
 
 
 class LogsWanted(msgspec.Struct, frozen=True, array_like=True):
@@ -120,6 +136,8 @@ class LogLines(msgspec.Struct, frozen=True, array_like=True):
 
 HELLOS: Final[Decoder[WorkerHello]] = Decoder(WorkerHello)
 DATA_STREAMS: Final[Decoder[DataStream]] = Decoder(DataStream)
+VERIFY_FILES: Final[Decoder[VerifyFiles]] = Decoder(VerifyFiles)
+FILES_VERIFIED: Final[Decoder[FilesVerified]] = Decoder(FilesVerified)
 STORED_CODE: Final[Decoder[StoredCode]] = Decoder(StoredCode)
 LOGS_WANTED: Final[Decoder[LogsWanted]] = Decoder(LogsWanted)
 LOG_LINES: Final[Decoder[LogLines]] = Decoder(LogLines)

@@ -61,7 +61,9 @@ def _view(result: BlobsResult, scope: str) -> list[Block]:
         ]
         for row in result.blobs
     ]
-    return [Table(["PROGRAM", "SHA-256", "SIZE", "COPIES", "HOSTS", "NOTE"], rows)]
+    table = Table(["PROGRAM", "SHA-256", "SIZE", "COPIES", "HOSTS", "NOTE"], rows)
+    failed = dict.fromkeys(row.program for row in result.blobs if row.failed)
+    return [table, *(f"muster logs {name} says if it ran with a damaged file" for name in failed)]
 
 
 def _note(row: BlobRow) -> str:

@@ -9,9 +9,10 @@ import msgspec
 import trio
 
 from muster.base.polling import next_poll
+from muster.blobs.durable.unpacked import verify_unpacked
 from muster_protocol.backoff import ExponentialBackoff
 from muster_protocol.blobs.durable.collection import is_held, orphans
-from muster_protocol.blobs.durable.copies import Fetch, HostReport, HostRequest
+from muster_protocol.blobs.durable.copies import SCRUB_INTERVAL_S, Fetch, HostReport, HostRequest
 from muster_protocol.blobs.durable.records import ALL_OWNERS, BLOBS, BlobFile
 from muster_protocol.effects import Notify
 from muster_protocol.errors import MusterError
@@ -23,9 +24,6 @@ if TYPE_CHECKING:
 
 POLL_INTERVAL_S: Final = 60.0
 """How often a host lists its files unasked. The leader asks for a sweep after each collection."""
-
-SCRUB_INTERVAL_S: Final = 7 * 86_400.0
-"""Each copy is hashed this often, as is usual for the scrubs of disk arrays."""
 
 FETCHES_MAX: Final = 3
 """Concurrent fetches. They share one disk, but a small blob should not wait for a large one."""
@@ -60,6 +58,9 @@ class BlobHost:
         self._failures: dict[BlobFile, _Failure] = {}
         self._unverified: dict[BlobFile, None] = {}
         self._unsound: dict[str, None] = {}
+        self._unverified_owners: set[str] = set()
+        """The worker checks their unpacked files."""
+        self._unsound_unpacked: dict[str, None] = {}
         self._sweeping = _Chore("sweep", self._sweep)
         self._scrubbing = _Chore("scrub", self._scrub)
         for chore in (self._sweeping, self._scrubbing):
@@ -74,7 +75,7 @@ class BlobHost:
         if request.sweep:
             self._sweeping.is_due.set()
         # Work that ends during this report must show either as under way or with its result.
-        verifying = len(self._unverified)
+        verifying = len(self._unverified) + len(self._unverified_owners)
         fetching = {file.name: done for file, done in self._fetching.items()}
         free_bytes = await self._copies.free_bytes()
         intact = await self._copies.intact()
@@ -83,9 +84,14 @@ class BlobHost:
             chosen = (file for file in intact if request.verify in (ALL_OWNERS, file.owner))
             self._unverified.update(dict.fromkeys(chosen))
             self._scrubbing.is_due.set()
+            if request.verify not in self._unverified_owners:
+                self._unsound_unpacked.clear()
+                self._unverified_owners.add(request.verify)
+                self._nursery.start_soon(self._scrub_unpacked, request.verify)
         stored = dict.fromkeys(file.name for file in intact)
         failures = self._recent_failures()
-        return HostReport(free_bytes, stored, fetching, failures, verifying, tuple(self._unsound))
+        unsound = tuple(self._unsound | self._unsound_unpacked)
+        return HostReport(free_bytes, stored, fetching, failures, verifying, unsound)
 
     def _recent_failures(self) -> dict[str, str]:
         now = self._node.clock.now()
@@ -166,6 +172,16 @@ class BlobHost:
                 self._unsound[file.name] = None
                 self._log("scrub.failed", Severity.ERROR, blob=str(file), reason=str(error))
             del self._unverified[file]
+
+    async def _scrub_unpacked(self, owner: str) -> None:
+        try:
+            for file in await verify_unpacked(self._node, owner):
+                self._unsound_unpacked[file.name] = None
+                reason = "its unpacked files have failed their check: see the log of muster-worker"
+                self._log("scrub.failed", Severity.ERROR, blob=str(file), reason=reason)
+        except MusterError as error:
+            self._log("scrub.postponed", Severity.WARNING, reason=str(error))
+        self._unverified_owners.remove(owner)
 
     def _log(self, event: str, severity: Severity, **fields: str) -> None:
         self._node.log("blobs", Notify(f"blob.{event}", severity, fields))

@@ -2,7 +2,8 @@
 
 The archive depends only on names, contents and the executable bit, so a fresh download of the same
 files has the same digest. Links are followed: a snapshot of Hugging Face consists of links into a
-cache that the hosts do not have.
+cache that the hosts do not have. If the target is in the archive too, the copy names it, and a host
+makes a link again (`worker.artifacts.members`).
 """
 
 from __future__ import annotations
@@ -47,6 +48,8 @@ class ArtifactArchive:
     def __init__(self, path: str) -> None:
         top = Path(path)
         self._ignored = IgnoreFiles(IGNORE_FILE, top)
+        self._top = Path(os.path.realpath(top))
+        self._given = top
         try:
             self.file = "" if top.is_dir() else top.name
             self._entries = list(self._walk(top, self.file or ".", ()))
@@ -56,8 +59,11 @@ class ArtifactArchive:
             raise UsageError(f"{path} has no files")
         self.size = len(END) + sum(len(e.header) + e.size + e.padding for e in self._entries)
         if self.size > BLOB_BYTES_MAX:
-            sizes = f"{format_size(self.size)}, and the limit is {format_size(BLOB_BYTES_MAX)}"
-            raise UsageError(f"{path} has {sizes}: split it into several artifacts")
+            raise UsageError(
+                f"{path} is {format_size(self.size - BLOB_BYTES_MAX)} over the limit of "
+                f"{format_size(BLOB_BYTES_MAX)}, which includes a header for each file: "
+                "split it into several artifacts"
+            )
         self.paths = {each.path for each in self._entries}
 
     def _walk(self, path: Path, name: str, above: tuple[str, ...]) -> Iterator[_Entry]:
@@ -75,10 +81,23 @@ class ArtifactArchive:
             info.size = status.st_size
         else:
             raise UsageError(f"{path} is neither a regular file nor a directory")
+        if above and path.is_symlink():
+            info.linkname = self._name_in_archive(Path(real))
         yield _Entry(real, info.tobuf(tarfile.GNU_FORMAT), info.size, status.st_mtime_ns)
         for child in sorted(path.iterdir()) if info.isdir() else ():
             if not self._ignored.is_ignored(child, is_directory=child.is_dir()):
                 yield from self._walk(child, f"{name}/{child.name}", (*above, real))
+
+    def _name_in_archive(self, real: Path) -> str:
+        """The name of a link's target; "" if that is outside, or ignored."""
+        if not real.is_relative_to(self._top):
+            return ""
+        name = real.relative_to(self._top)
+        paths = (self._given / each for each in (name, *name.parents[:-1]))
+        is_ignored = any(
+            self._ignored.is_ignored(each, is_directory=each.is_dir()) for each in paths
+        )
+        return "" if is_ignored else str(name)
 
     def chunks(self) -> Iterator[bytes]:
         """The bytes of the archive. Errors: UsageError, also if a file has changed meanwhile."""

@@ -1,10 +1,8 @@
-"""`entry_points.BLOB_FETCH`: downloads one blob, as the `Order` in its argument says."""
+"""`entry_points.BLOB_FETCH`: fetches or verifies one blob, as the `Order` in its argument says."""
 
 from __future__ import annotations
 
 import sys
-import tarfile
-import zipfile
 from functools import partial
 
 import msgspec
@@ -14,6 +12,7 @@ from muster.client._durable import DurableBlobs
 from muster.client.blocking import Client
 from muster.worker.artifacts.orders import Exit, Order
 from muster.worker.artifacts.unpacking import publish, unpack
+from muster.worker.artifacts.verifying import FAILURES, verify
 from muster_protocol.errors import MusterError
 
 
@@ -22,13 +21,17 @@ def main() -> Exit:
     order = msgspec.json.decode(sys.argv[1], type=Order)
     try:
         with Client(order.socket, name="muster-worker") as client:
-            consume = partial(unpack, order, report=_report)
-            DurableBlobs(client).download(order.owner, order.digest, consume)
+            download = partial(DurableBlobs(client).download, order.owner, order.digest)
+            if order.verifies:
+                code, text = verify(order, download)
+                _report(text)
+                return code
+            download(partial(unpack, order, report=_report))
         publish(order)
     except MusterError as error:
         _report(str(error))
         return Exit.NO_SPACE if isinstance(error, NoSpace) else Exit.UNREACHABLE
-    except (OSError, tarfile.TarError, zipfile.BadZipFile) as error:
+    except FAILURES as error:
         _report(str(error))
         return Exit.FAILED
     return Exit.OK

@@ -17,10 +17,13 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 import trio
+from msgspec.structs import replace
 
 from muster.base.large_files import remove_tree
 from muster.entry_points import BLOB_FETCH
+from muster.worker.artifacts.file_times import FileTimes
 from muster.worker.artifacts.orders import Exit, Order
+from muster.worker.artifacts.scrubs import Scrubs
 from muster.worker.host import blob_files
 from muster.worker.host.blob_files import BlobDirectory
 from muster.worker.host.host_command import Account, Commands, ProcessSpec
@@ -85,6 +88,10 @@ class Fetches:
         self._logger = logger
         self._fetches: dict[BlobDirectory, _Fetch] = {}
         self._in_use: list[BlobDirectory] = []
+        self._readers: list[tuple[BlobDirectory, Callable[[str], object]]] = []
+        """Each instance's directories, with the function that writes to its log."""
+        self._times = FileTimes(clock, logger)
+        self.scrubs = Scrubs(commands.environments, self._verify, clock=clock, logger=logger)
         self._found_at: dict[BlobDirectory, float] = {}
         """When a check has last needed each complete directory."""
         self._limiter = trio.CapacityLimiter(FETCHES_MAX)
@@ -97,6 +104,7 @@ class Fetches:
         stages = await trio.to_thread.run_sync(blob_files.stages, self._commands.environments)
         async with trio.open_nursery() as self._nursery:
             task_status.started()
+            self._nursery.start_soon(self.scrubs.run)
             for stage in stages:  # of a worker that was killed
                 await self._remove(stage)
             while True:
@@ -110,6 +118,7 @@ class Fetches:
             needed = self._needed(name, task)
         except CannotStart as error:
             return Plain(str(error))
+        await self._times.follow(name, version, task, needed)
         missing = []
         for directory, what in needed.items():
             async with self._directories:
@@ -119,6 +128,8 @@ class Fetches:
                         fetch = self._start(directory, version, task)
                     fetch.checked = self._clock.now()
                     missing.append((fetch, what))
+                elif damage := self.scrubs.damaged.get(directory):
+                    return say(Code.FETCH_FAILED, what=what, error=damage)
                 else:
                     self._found_at[directory] = self._clock.now()
         with self._clock.move_on_after(REPLY_TIMEOUT_S):
@@ -143,6 +154,8 @@ class Fetches:
             for directory in needed:
                 self._in_use.append(directory)
                 stack.callback(self._in_use.remove, directory)
+                self._readers.append((directory, note))
+                stack.callback(self._readers.remove, (directory, note))
             next_note = 0.0
             while needed and (reason := await self.check(run.name, run.version, run.task)):
                 if self._clock.now() >= next_note:
@@ -165,6 +178,7 @@ class Fetches:
     # --- transfers ----------------------------------------------------------------------------
 
     def _start(self, directory: BlobDirectory, version: int, task: Task) -> _Fetch:
+        self.scrubs.damaged.pop(directory, None)
         if directory in self._fetches:
             self._fetches[directory].scope.cancel()
         fetch = self._fetches[directory] = _Fetch(began=self._clock.now(), version=version)
@@ -172,17 +186,8 @@ class Fetches:
         return fetch
 
     async def _fetch(self, fetch: _Fetch, directory: BlobDirectory, task: Task) -> None:
-        order = Order(
-            socket=self._socket,
-            node=self._commands.node,
-            owner=directory.owner,
-            digest=directory.digest,
-            size=task.blobs[directory.digest],
-            is_code=directory.digest in named_digests(Task(agent=task.agent, deps=task.deps)),
-            stage=str(directory.new_stage()),
-            target=str(directory.path),
-            uid=directory.uid,
-        )
+        is_code = directory.digest in named_digests(Task(agent=task.agent, deps=task.deps))
+        order = replace(self._order(directory), size=task.blobs[directory.digest], is_code=is_code)
         backoff_s = BACKOFF.first_s
         waited_s = 0.0
         with fetch.scope:
@@ -203,6 +208,37 @@ class Fetches:
             if self._fetches.get(directory) is fetch:
                 del self._fetches[directory]
         await self._remove(Path(order.stage))
+
+    async def _verify(self, directory: BlobDirectory) -> tuple[int, str]:
+        """Check and repair a directory. Returns the child's exit code and its last line."""
+        order = replace(self._order(directory), verifies=True)
+        attempt = _Fetch(began=self._clock.now(), version=0)
+        async with self._directories:
+            if not await trio.to_thread.run_sync(os.path.isdir, directory.path):
+                return Exit.OK, ""  # no version needs it any more
+            self._in_use.append(directory)
+        try:
+            code = await self._attempt(attempt, order)
+        finally:
+            self._in_use.remove(directory)
+            await self._remove(Path(order.stage))
+        for each, note in self._readers if code in (Exit.REPAIRED, Exit.DAMAGED) else ():
+            if each == directory:
+                note(f"{attempt.step}; if it has read that: muster restart {directory.owner}")
+        return code, attempt.step
+
+    def _order(self, directory: BlobDirectory) -> Order:
+        return Order(
+            socket=self._socket,
+            node=self._commands.node,
+            owner=directory.owner,
+            digest=directory.digest,
+            size=0,
+            is_code=False,
+            stage=str(directory.new_stage()),
+            target=str(directory.path),
+            uid=directory.uid,
+        )
 
     async def _attempt(self, fetch: _Fetch, order: Order) -> int:
         """Returns the child's exit code. After a failure, `fetch.step` is the reason."""

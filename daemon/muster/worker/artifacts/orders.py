@@ -19,6 +19,8 @@ class Order(msgspec.Struct, frozen=True, kw_only=True):
     stage: str
     target: str
     uid: int
+    verifies: bool = False
+    """Check and repair the files in `target` instead. `size` is then 0, and `is_code` unknown."""
 
 
 class Exit(enum.IntEnum):
@@ -28,3 +30,6 @@ class Exit(enum.IntEnum):
     FAILED = 1
     UNREACHABLE = 3
     NO_SPACE = 4
+    REPAIRED = 5
+    DAMAGED = 6
+    """Files differ from the blob, and could not be replaced."""

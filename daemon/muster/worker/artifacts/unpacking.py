@@ -1,7 +1,7 @@
 """Writes the files of a blob (`host.blob_files`). All functions block.
 
-This runs as root, and whoever may deploy has made the archive. So it creates only regular files and
-directories, below a directory that nobody else can enter yet.
+This runs as root, and whoever may deploy has made the archive. So it creates only regular files,
+directories and links between them, below a directory that nobody else can enter yet.
 """
 
 from __future__ import annotations
@@ -11,19 +11,19 @@ import fcntl
 import os
 import shutil
 import struct
-import tarfile
 import tempfile
 import zipfile
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import IO, Final
 
 from muster.base import libc
 from muster.blobs.space import Space, write_all
 from muster.blobs.writeback import STEP_BYTES
+from muster.worker.artifacts import members
+from muster.worker.artifacts.members import ArchiveMember
 from muster.worker.artifacts.orders import Order
 from muster.worker.host.blob_files import FILES
-from muster_protocol.programs.artifacts import CODE_BYTES_MAX
 
 CHUNK_BYTES: Final = 2**20
 
@@ -32,9 +32,15 @@ BLOCK_BYTES: Final = 4096
 """The space that a file or a directory takes beside its content."""
 
 
-def unpack(order: Order, blob: IO[bytes], *, report: Callable[[str], object]) -> None:
-    """Fill the stage, in place of an earlier attempt. Errors: NoSpace, OSError, TarError,
-    BadZipFile, and those of `blob`."""
+def unpack(
+    order: Order,
+    blob: IO[bytes],
+    *,
+    report: Callable[[str], object] = lambda _line: None,
+    only: Callable[[ArchiveMember], bool] = lambda _member: True,
+) -> None:
+    """Fill the stage, in place of an earlier attempt. `only` chooses the members. Errors: NoSpace,
+    OSError, TarError, BadZipFile, and those of `blob`."""
     stage = Path(order.stage)
     if stage.exists():
         shutil.rmtree(stage)
@@ -46,10 +52,8 @@ def unpack(order: Order, blob: IO[bytes], *, report: Callable[[str], object]) ->
     with tempfile.TemporaryFile(dir=stage) as reservation:
         writer = _Writer(Space(stage.parent, order.node), reservation.fileno(), report)
         writer.expect(order.size)
-        if order.is_code:
-            _unzip(blob, writer, stage)
-        else:
-            _untar(blob, writer, stage)
+        for member in filter(only, _members(order, blob, writer)):
+            writer.add(stage / FILES / member.name, member)
         libc.syncfs(reservation.fileno())
 
 
@@ -70,34 +74,16 @@ def _acl(uid: int) -> bytes:
     return struct.pack("<I", 2) + b"".join(struct.pack("<HHI", *entry) for entry in entries)
 
 
-def _untar(blob: IO[bytes], writer: _Writer, stage: Path) -> None:
-    with tarfile.open(fileobj=blob, mode="r|", bufsize=CHUNK_BYTES // 8) as archive:
-        for member in archive:
-            if member.issparse() or not (member.isfile() or member.isdir()):
-                raise tarfile.TarError(f"{member.name!r} is neither a regular file nor a directory")
-            mode = 0o555 if member.mode & 0o100 else 0o444
-            writer.add(_place(stage, member.name), archive.extractfile(member), mode)
-
-
-def _unzip(blob: IO[bytes], writer: _Writer, stage: Path) -> None:
-    packed = stage / "packed"
-    writer.add(packed, blob, 0o600)
+def _members(order: Order, blob: IO[bytes], writer: _Writer) -> Iterator[ArchiveMember]:
+    if not order.is_code:
+        yield from members.of_tar(blob)
+        return
+    packed = Path(order.stage, "packed")
+    writer.add(packed, ArchiveMember(packed.name, blob, 0o600))
     with zipfile.ZipFile(packed) as archive:
-        size = sum(member.file_size for member in archive.infolist())
-        if size > CODE_BYTES_MAX:
-            raise zipfile.BadZipFile(f"its files have more than {CODE_BYTES_MAX} bytes")
-        writer.expect(size)
-        for member in archive.infolist():
-            mode = 0o755 if member.external_attr >> 16 & 0o100 else 0o644
-            with archive.open(member) as file:
-                writer.add(_place(stage, member.filename), None if member.is_dir() else file, mode)
+        writer.expect(members.size_of_zip(archive))
+        yield from members.of_zip(archive)
     packed.unlink()
-
-
-def _place(stage: Path, name: str) -> Path:
-    if name.startswith("/") or ".." in name.split("/"):
-        raise tarfile.TarError(f"{name!r} leaves its directory")
-    return stage / FILES / name
 
 
 class _Writer:
@@ -119,7 +105,8 @@ class _Writer:
         """Reserve the space for the next files."""
         self._expected = max(size, 1)
         self._done = 0
-        self._reserve(self._expected)
+        if size:
+            self._reserve(size)
 
     def _reserve(self, size: int) -> None:
         with (self._space.directory / "lock").open("w") as lock:
@@ -127,14 +114,18 @@ class _Writer:
             self._space.reserve(self._reservation, size)
         self._reserved = size
 
-    def add(self, path: Path, content: IO[bytes] | None, mode: int) -> None:
-        """Create a file, or a directory if there is no content."""
+    def add(self, path: Path, member: ArchiveMember) -> None:
+        """Create a file, a link or a directory. It replaces nothing."""
         self._has_new_files = True
         self._use(BLOCK_BYTES)
-        (path if content is None else path.parent).mkdir(parents=True, exist_ok=True)
-        if content is None:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        if member.link:
+            path.symlink_to(member.link)
             return
-        self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
+        if (content := member.content) is None:
+            path.mkdir(exist_ok=True)
+            return
+        self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, member.mode)
         try:
             while chunk := content.read(CHUNK_BYTES):
                 self._use(len(chunk))

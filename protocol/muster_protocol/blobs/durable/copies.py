@@ -32,6 +32,9 @@ GRACE_S_BY_STATE: Final[Mapping[MemberState | None, float]] = {
 """How long the copies of an absent host are not replaced: for a restart of its daemon, or after a
 clean stop, for a reboot."""
 
+SCRUB_INTERVAL_S: Final = 7 * 86_400.0
+"""Each copy is hashed this often, as is usual for the scrubs of disk arrays."""
+
 HEADROOM_BYTES_MAX: Final = 4 * 2**30
 """Enough for the ordinary deployment of another program, and for its largest argument."""
 

@@ -17,7 +17,8 @@ from muster.client._blob_channel import NoSpace
 from muster.scheduler.commands.artifact_archive import ArtifactArchive
 from muster.testing import use_artifacts
 from muster.worker.artifacts import unpacking
-from muster.worker.artifacts.orders import Order
+from muster.worker.artifacts.orders import Exit, Order
+from muster.worker.artifacts.verifying import verify
 from muster_protocol.errors import UsageError
 from muster_protocol.programs.records import Artifact, Task
 from muster_protocol.programs.rules.artifacts import why_no_artifacts
@@ -33,11 +34,26 @@ def packed(path):
     return content
 
 
-def unpacked(content, directory, *, size=0):
-    order = Order(
-        socket="", node="n1", owner="app", digest="", size=size or len(content), is_code=False,
+def order_for(directory, size=0):
+    return Order(
+        socket="", node="n1", owner="app", digest="", size=size, is_code=False,
         stage=f"{directory}/blobs/.stage", target=f"{directory}/blobs/app", uid=os.geteuid(),
     )  # fmt: skip
+
+
+def verified(content, directory):
+    """`content`: None if no copy is reachable."""
+
+    def download(consume):
+        if content is None:
+            raise ConnectionError("no copy")
+        consume(io.BufferedReader(io.BytesIO(content)))
+
+    return verify(order_for(directory), download)
+
+
+def unpacked(content, directory, *, size=0):
+    order = order_for(directory, size or len(content))
     unpacking.unpack(order, io.BytesIO(content), report=print)
     unpacking.publish(order)
     return Path(order.target, "files")
@@ -76,7 +92,8 @@ def test_a_random_tree_arrives_as_tar_unpacks_it(tmp_path, seed):
         ("mkdir w; ln -s gone w/a", "m=w", "a link to gone, which does not exist"),
         ("mkdir w; ln -s . w/a", "m=w", "a directory that contains it"),
         ("mkfifo w", "m=w", "neither a regular file"),
-        ("truncate -s 30G w", "m=w", "30 GiB, and the limit is 20 GiB"),
+        ("truncate -s 30G w", "m=w", "10 GiB over the limit of 20 GiB"),
+        ("truncate -s 20G w", "m=w", "KiB over the limit of 20 GiB, which includes a header"),
         ("touch w", "m=", "no name of a file"),
         ("touch w", "a/b=w", "no name for an artifact"),
         ("touch w", "a-b=w --artifact A_b=w", "would set MUSTER_ARTIFACT_A_B"),
@@ -155,3 +172,73 @@ def test_local_artifacts_last_for_their_block(tmp_path):
         assert muster.artifact("base-model") == tmp_path
     with pytest.raises(UsageError, match="--artifact base-model=PATH"):
         muster.artifact("base-model")
+
+
+@pytest.fixture
+def tree(tmp_path):
+    """The archive of a directory with all kinds of links."""
+    script = """
+        mkdir -p w/.bin w/lib/empty w/ignored; cd w; echo ignored/ >.musterignore
+        echo 1 >lib/tool; chmod u+x lib/tool; echo 2 >ignored/a; echo 3 >../out
+        ln -s ../lib/tool .bin/tool; ln -s lib alias; ln -s ignored/a a; ln -s ../out out
+    """
+    subprocess.run(["sh", "-ec", script], cwd=tmp_path, check=True)
+    (tmp_path / "w" / NAMES[-1]).write_text("4")
+    return packed(tmp_path / "w")
+
+
+def test_links_within_an_artifact_stay_and_are_copies_for_earlier_releases(tree, tmp_path):
+    files = unpacked(tree, tmp_path)
+    assert (files / ".bin/tool").readlink() == Path("../lib/tool")
+    assert (files / "alias").readlink() == Path("lib")
+    assert (files / "a").read_text() + (files / "out").read_text() == "2\n3\n"
+    with tarfile.open(fileobj=io.BytesIO(tree)) as archive:
+        assert all(each.isfile() or each.isdir() for each in archive)
+        assert archive.extractfile("./alias/tool").read() == b"1\n"
+
+
+@pytest.mark.parametrize("target", ["../out", "/out"])
+def test_a_host_makes_no_link_that_leaves_the_artifact(tmp_path, target):
+    info = tarfile.TarInfo("link")
+    info.linkname = target
+    with pytest.raises(tarfile.TarError, match="leaves its directory"):
+        unpacked(info.tobuf() + bytes(1024), tmp_path)
+
+
+@pytest.mark.parametrize("was_checked", [False, True])
+@pytest.mark.parametrize(
+    "damage",
+    [
+        "chmod u+w a; echo 9 >a",
+        "chmod a-x lib/tool",
+        "rm -rf lib",
+        "rm -f a; mkdir a",
+        "ln -sfn .bin alias",
+        "mv lib ../moved; ln -s ../moved lib",
+    ],
+)
+def test_damaged_files_are_replaced_and_the_others_stay(tree, tmp_path, damage, was_checked):
+    files = unpacked(tree, tmp_path)
+    intact = (files / "out").stat().st_ino
+    if was_checked:
+        assert verified(tree, tmp_path) == (Exit.OK, "")
+    subprocess.run(["sh", "-ec", damage], cwd=files, check=True)
+    assert verified(tree, tmp_path)[0] is Exit.REPAIRED
+    assert (packed(files), (files / "out").stat().st_ino) == (tree, intact)
+    assert verified(None, tmp_path) == (Exit.OK, "")
+
+
+def test_damage_is_named_without_a_copy_and_wrong_checksums_are_no_damage(tree, tmp_path):
+    files = unpacked(tree, tmp_path)
+    files.with_name("checksums").write_text('{"a": "file 0"}')
+    assert verified(tree, tmp_path) == (Exit.OK, "")
+    (files / "a").unlink()
+    reason = "cannot replace the damaged file 'a': no copy"
+    assert verified(None, tmp_path) == (Exit.DAMAGED, reason)
+
+
+def test_a_repair_follows_no_link_in_place_of_the_files(tree, tmp_path):
+    files = unpacked(tree, tmp_path)
+    files.symlink_to(files.rename(tmp_path / "elsewhere"))
+    with pytest.raises(OSError, match="symbolic links"):
+        verified(tree, tmp_path)

@@ -12,7 +12,9 @@ import trio
 
 from muster.base.world import TrioClock
 from muster.worker.artifacts.fetches import Fetches
+from muster.worker.artifacts.file_times import FileTimes
 from muster.worker.artifacts.orders import Exit, Order
+from muster.worker.artifacts.scrubs import POLL_INTERVAL_S
 from muster.worker.host.blob_files import listed
 from muster.worker.host.host_command import Accounts, Commands
 from muster.worker.instances import ExitStatus, OrderedInstance
@@ -39,10 +41,13 @@ class Host:
         )
 
     async def follow(self, command, on_line):
+        order = msgspec.json.decode(command.argv[-1], type=Order)
+        if order.verifies:
+            on_line("damaged")
+            return ExitStatus(Exit.REPAIRED if self.has_copy else Exit.DAMAGED)
         if not self.has_copy or len(self.digits()) == 2:
             on_line("no space" if self.has_copy else "no copy")
             return ExitStatus(Exit.NO_SPACE if self.has_copy else Exit.UNREACHABLE)
-        order = msgspec.json.decode(command.argv[-1], type=Order)
         await trio.to_thread.run_sync(os.makedirs, f"{order.target}/files")
         return ExitStatus(Exit.OK)
 
@@ -109,3 +114,33 @@ async def test_files_stay_while_a_version_names_them_or_an_instance_runs(host, a
         assert host.digits() == "1"
     await trio.sleep(20)
     assert not list(host.root.glob("blobs/*"))
+
+
+async def test_old_files_are_checked_and_refused_until_they_are_repaired(
+    host, autojump_clock, capsys
+):
+    async with host.running("1"):
+        host.has_copy = False
+        os.utime(listed(host.root)[0].path, (0, 0))
+        await trio.sleep(POLL_INTERVAL_S + 1)
+    assert "muster restart app" in capsys.readouterr().out
+    assert str(await host.check("1")) == "it cannot fetch the artifact m: damaged"
+    host.has_copy = True
+    await trio.sleep(POLL_INTERVAL_S)
+    assert not await host.check("1")
+
+
+@pytest.mark.parametrize("is_new_worker", [False, True])
+async def test_only_a_rollback_gives_files_new_times(host, autojump_clock, is_new_worker):
+    for digit in "12":
+        await host.check(digit)
+    good, bad = listed(host.root)
+    for wall, directory in enumerate((good, bad), start=1):
+        (directory.files / "page").touch()
+        directory.touch(wall)
+    await host.fetches.check("app", 3, task_of("2"))
+    if is_new_worker:
+        await FileTimes(TrioClock(), Mock()).follow("app", 4, task_of("1"), [good])
+    else:
+        await host.fetches.check("app", 4, task_of("1"))
+    assert (good.files / "page").stat().st_mtime > (bad.files / "page").stat().st_mtime == 2

@@ -64,6 +64,7 @@ class Talk:
             serve_archive=self.give_data,
             serve_code=self.give_data,
             serve_exec=self.give_data,
+            serve_files=self.give_data,
         )
         nursery.start_soon(self.server.run, listener)
 
