@@ -180,3 +180,28 @@ def test_images_that_were_built_on_each_host_run_and_their_difference_is_a_probl
     site.deploy(image)
     site.until_problem(f"its image {image} differs between hosts")
     assert site.digests() == ["not pinned"] * 2
+
+
+def test_a_rollback_runs_the_earlier_build_also_on_a_spare_host_or_says_that_it_is_gone(site):
+    for release in (21, 22):
+        for host in site.hosts:
+            host.build("localhost/built", release)
+        site.deploy("localhost/built", "--env", f"BUILD={release}")
+    site.muster("rollback", "app")
+    first, spare = sorted(site.hosts, key=lambda h: h.node.name not in site.muster("where", "app"))
+    site.muster("move", "app", "--to", spare.node.name)
+    site.started(21, 22, 21, 21)
+
+    def is_gone():
+        first.podman("image", "prune", "--force")  # once its container is removed
+        return "is gone" in site.muster("explain", "app")
+
+    wait_for(is_gone, TIMEOUT_S, "the host would run another image")
+
+
+def test_the_healthcheck_of_an_oci_image_fails_a_deployment(site, monkeypatch):
+    settings = {"Healthcheck": {"Test": ["CMD-SHELL", "exit 7"]}}
+    monkeypatch.setattr(site.registry, "image_settings", settings)
+    site.registry.push("ill:1", release=23)
+    options = "--health=image", "--healthy-within=10s"
+    assert "exit code 7" in site.deploy(f"{site.registry.name}/ill:1", *options, code=1)

@@ -14,10 +14,12 @@ import trio
 
 from integration.test_containers import CONTAINERS_CONF, STORAGE_CONF
 from muster.base.config.schema import WorkerSection
+from muster.worker.containers import image_documents
+from muster.worker.containers.image_checks import check_of_oci_image
 from muster.worker.containers.image_lookups import ImageLookups
-from muster.worker.containers.pinned_tags import PinnedTags
 from muster.worker.containers.podman import Podman
 from muster_protocol.programs.images import ImageLookup
+from muster_protocol.programs.records import Container, Health, Task
 from testkit.registry import UNDATED, serving
 
 pytestmark = [pytest.mark.integration, pytest.mark.root]
@@ -49,7 +51,8 @@ class Host:
         self.reports, self.received = trio.open_memory_channel(10)
         self.lookups = ImageLookups(
             self.podman,
-            PinnedTags(directory / "tags", logger=None),
+            directory,
+            logger=None,
             section=lambda: WorkerSection(images=("*",)),
             report=lambda known: known.images and self.reports.send_nowait(known.images[0][1]),
             clock=SimpleNamespace(sleep=sleep_briefly),
@@ -125,7 +128,8 @@ async def test_a_retry_puts_the_tag_back_although_the_lookup_ends_meanwhile(host
 
 
 @pytest.mark.parametrize("command", ["pull", "manifest"])
-async def test_a_failed_request_never_pins_one_architecture_of_an_index(host, command):
+async def test_a_failed_request_never_pins_one_architecture_of_an_index(host, command, monkeypatch):
+    monkeypatch.setattr(image_documents, "STORE", "unknown")  # so the registry is asked
     index = host.registry.push("shop:latest", release=1)
 
     def fail_for_the_index(argv):
@@ -133,3 +137,25 @@ async def test_a_failed_request_never_pins_one_architecture_of_an_index(host, co
 
     host.before_command = fail_for_the_index
     assert (await host.look_up("pull")).digest in ("", index)
+
+
+async def test_pinning_asks_for_no_manifest_beyond_those_of_its_two_pulls(host):
+    index = host.registry.push("shop:latest", release=1)
+    assert (await host.look_up("registry")).digest == index
+    assert sum("/manifests/" in path for path in host.registry.requests) <= 4
+
+
+@pytest.mark.parametrize("knows_layout", [True, False])
+async def test_the_healthcheck_of_an_oci_image_is_found(host, monkeypatch, knows_layout):
+    if not knows_layout:
+        monkeypatch.setattr(image_documents, "STORE", "images={{.Store.GraphRoot}}/other;")
+    host.registry.image_settings = {"Healthcheck": {"Test": ["CMD", "probe"], "Retries": 7}}
+    host.registry.push("shop:latest", release=1)
+    image = await host.look_up("registry")
+    commands = []
+    host.before_command = lambda argv: commands.append(argv[0])
+    container = Container(image=host.image, digest=image.digest)
+    task = Task(container=container, health=Health(from_image=True))
+    check = await check_of_oci_image(task, host.lookups)
+    assert (check.command, check.failures) == (("probe",), 7)
+    assert ("push" not in commands) is knows_layout

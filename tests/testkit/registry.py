@@ -53,6 +53,9 @@ class Registry(ThreadingHTTPServer):
         self.contents = {}
         """The media type and the bytes, by digest."""
         self.tags = {}
+        self.requests = []
+        self.image_settings = {}
+        """More fields for the `config` of the images that are pushed from now on."""
 
     @property
     def settings(self):
@@ -74,7 +77,7 @@ class Registry(ThreadingHTTPServer):
         config = {
             **platform,
             "created": f"{2000 + int(release)}-01-01T00:00:00Z",
-            "config": {"Env": [f"RELEASE={release}", "PATH=/bin"]},
+            "config": {"Env": [f"RELEASE={release}", "PATH=/bin"], **self.image_settings},
             "rootfs": {"type": "layers", "diff_ids": [digest_of(layer)]},
         }
         if release == UNDATED:
@@ -104,6 +107,7 @@ class Handler(BaseHTTPRequestHandler):
             super().handle()
 
     def do_GET(self):
+        self.server.requests.append(self.path)
         repository, _, reference = self.path.removeprefix("/v2/").rpartition("/")
         tag = f"{repository.removesuffix('/manifests')}:{reference}"
         found = self.server.contents.get(self.server.tags.get(tag, reference))

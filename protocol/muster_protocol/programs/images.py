@@ -4,7 +4,8 @@
 
 Only workers can reach a registry, and a pull may take minutes. So a declaration is stored at once,
 and no host starts it until the leader has added the digests (`scheduler.images`). An image that no
-registry has, such as one built on each host, stays without a digest, and runs by its tag.
+registry has, such as one built on each host, stays without a digest, and runs by its tag
+(`local_images`).
 
 A later declaration with the same tag keeps the digest. It changes only by `--pull`, or by a restart
 after somebody has pulled the tag by hand. Both make a new declaration, which can be rolled back.
@@ -78,8 +79,9 @@ def repository(image: str) -> str:
 
 
 def reference(image: str, digest: str) -> str:
-    """The name by which Podman finds an image."""
-    return f"{repository(image)}@{digest}" if digest else image
+    """The name by which Podman finds an image. In a worker, `digest` may be the id of an image,
+    which names no algorithm (`local_images`)."""
+    return f"{repository(image)}@{digest}" if ":" in digest else digest or image
 
 
 def is_pullable_tag(image: str) -> bool:

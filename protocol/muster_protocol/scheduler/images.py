@@ -3,15 +3,18 @@ their replies counts, and whether the hosts have the same images."""
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Final
 
 from msgspec.structs import replace
 
 from muster_protocol.base import features
+from muster_protocol.errors import RemoteError
 from muster_protocol.programs import images
 from muster_protocol.programs.history import DECLARATIONS, history_key
 from muster_protocol.programs.images import HostImage, ImageLookup
+from muster_protocol.programs.local_images import use_of
 from muster_protocol.programs.records import PROGRAMS, Program, StoredRecord, record_bytes
 from muster_protocol.scheduler.changes import PlannedChange
 from muster_protocol.scheduler.overview import ImageProblem
@@ -40,6 +43,8 @@ class Images:
         self._programs: Mapping[str, StoredRecord[Program]] = {}
         self._standing: list[ImageLookup] = []
         """The lookups that follow from `_programs`."""
+        self._uses: list[ImageLookup] = []
+        """Those that describe declarations without a digest, and need no reply."""
         self._requested: dict[ImageLookup, float] = {}
         """Those of users' requests, with the time of the last repetition."""
         self._answered: dict[ImageLookup, float] = {}
@@ -59,6 +64,7 @@ class Images:
             self._programs = stored.programs
             programs = stored.programs.items()
             self._standing = [each for name, at in programs for each in _lookups(name, at.record)]
+            self._uses = [each for name in stored.programs for each in self._uses_of(name, stored)]
         self._requested = {
             lookup: at for lookup, at in self._requested.items() if now - at < REQUEST_TIMEOUT_S
         }
@@ -69,12 +75,23 @@ class Images:
         }
         self._hosts = {each.node: (_host(each, names), each) for each in workers}
 
+    def _uses_of(self, name: str, stored: StoredPrograms) -> Iterator[ImageLookup]:
+        program = stored.programs[name].record
+        for image, each in images.containers(program.task).items() if program.is_wanted else ():
+            if each.digest or each.resolve or "@" in image:
+                continue
+            found = self._read(Get(history_key(name, program.number)))
+            if isinstance(found, Done) and found.entry is not None:
+                with contextlib.suppress(RemoteError):  # no rollback could read this entry either
+                    entry = DECLARATIONS.decode(found.entry.value)
+                    yield use_of(image, program, entry, stored.rollout(name)).lookup(name, image)
+
     def of(self, worker: ReportedWorker) -> tuple[ImageLookup, ...]:
         """The lookups that this worker makes."""
         if worker.node not in self._hosts or not worker.renew.knows(features.DIGESTS):
             return ()
         host, _ = self._hosts[worker.node]
-        lookups = (*self._standing, *self._requested)
+        lookups = (*self._standing, *self._uses, *self._requested)
         return tuple(each for each in lookups if self._is_asked(host, each))
 
     def _is_asked(self, host: CandidateHost, lookup: ImageLookup) -> bool:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, TypeVar
 
 import msgspec
 from msgspec.structs import replace
 
+from muster.worker.containers.image_lookups import ImageLookups
+from muster.worker.containers.options import image_of
 from muster.worker.instances import CannotStart
-from muster_protocol.programs.records import START_GRACE_S, Health
+from muster_protocol.programs.records import START_GRACE_S, Health, Task
 
 TIMEOUT_S: Final = 30.0
 """Docker's default, for which the image's command was written."""
@@ -24,13 +26,44 @@ class _Healthcheck(msgspec.Struct, frozen=True, rename="pascal"):
     retries: int = 0
 
 
+class _Settings(msgspec.Struct, frozen=True, rename="pascal"):
+    healthcheck: _Healthcheck | None = None
+
+
+class _Configuration(msgspec.Struct, frozen=True):
+    config: _Settings | None = None
+
+
+_HEALTHCHECKS: Final = msgspec.json.Decoder(_Healthcheck | None)
+_CONFIGURATIONS: Final = msgspec.json.Decoder(_Configuration)
+_T = TypeVar("_T")
+
+
+async def check_of_oci_image(task: Task, lookups: ImageLookups) -> Health | None:
+    """The check in an image's raw configuration; None if it has none. BuildKit puts it there also
+    for an OCI manifest, for which Podman does not show it. Errors: CannotStart."""
+    assert task.container is not None
+    assert task.health is not None
+    image = await lookups.find(image_of(task.container))
+    configuration = await lookups.documents.configuration(image.id)
+    settings = _decoded(configuration, _CONFIGURATIONS).config or _Settings()
+    return _check(task.health, settings.healthcheck or _Healthcheck())
+
+
 def check_of_image(declared: Health, healthcheck: str) -> Health | None:
     """The check for `health = "image"`; None if the image has none. `healthcheck`: its JSON.
     Errors: CannotStart."""
+    return _check(declared, _decoded(healthcheck, _HEALTHCHECKS) or _Healthcheck())
+
+
+def _decoded(document: bytes | str, decoder: msgspec.json.Decoder[_T]) -> _T:
     try:
-        found = msgspec.json.decode(healthcheck, type=_Healthcheck | None) or _Healthcheck()
+        return decoder.decode(document)
     except msgspec.DecodeError as error:
         raise CannotStart(f"cannot read the HEALTHCHECK of its image: {error}") from error
+
+
+def _check(declared: Health, found: _Healthcheck) -> Health | None:
     kind, *words = found.test or ("NONE",)
     if kind == "NONE":
         return None

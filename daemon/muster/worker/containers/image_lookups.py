@@ -11,6 +11,7 @@ import collections
 import re
 from collections.abc import Callable
 from fnmatch import fnmatchcase
+from pathlib import Path
 from typing import Final
 
 import msgspec
@@ -18,13 +19,17 @@ import trio
 from msgspec.structs import replace
 
 from muster.base.config.schema import WorkerSection
+from muster.base.logs import Logger
 from muster.base.world import Clock
+from muster.worker.containers.image_documents import ImageDocuments
+from muster.worker.containers.local_images import LocalImages
 from muster.worker.containers.pinned_tags import PinnedTags
 from muster.worker.containers.podman import Podman
 from muster.worker.instances import CannotStart, not_allowed
 from muster_protocol.backoff import ExponentialBackoff
 from muster_protocol.programs.exchange import ImagesKnown
 from muster_protocol.programs.images import HostImage, ImageLookup, is_pullable_tag, reference
+from muster_protocol.programs.local_images import use_in
 
 CONFIRM_TIMEOUT_S: Final = 20.0
 """For a registry's reply about an image whose layers are here already."""
@@ -68,14 +73,17 @@ class ImageLookups:
     def __init__(
         self,
         podman: Podman,
-        tags: PinnedTags,
+        state_dir: Path,
         *,
         section: Callable[[], WorkerSection],
         report: Callable[[ImagesKnown], object],
         clock: Clock,
+        logger: Logger,
     ) -> None:
+        self.local = LocalImages(state_dir / "local-images", self.find, logger)
+        self.documents = ImageDocuments(podman)
         self._podman = podman
-        self._tags = tags
+        self._tags = PinnedTags(state_dir / "tags", logger)
         self._section = section
         self._report = report
         self._clock = clock
@@ -88,6 +96,7 @@ class ImageLookups:
 
     def follow(self, lookups: tuple[ImageLookup, ...]) -> None:
         """Make these lookups, and end all others."""
+        self.local.follow(lookups)
         for lookup in self._running.keys() - lookups:
             self._running.pop(lookup).set()
             self._answer(lookup, None)
@@ -95,6 +104,10 @@ class ImageLookups:
             if lookup not in self._running:
                 self._running[lookup] = trio.Event()
                 self._podman.nursery.start_soon(self._repeat, lookup, self._running[lookup])
+
+    async def find(self, name: str) -> HostImage:
+        """The image with this name or id, without an id if there is none. Errors: CannotStart."""
+        return (self._before_pull.get(name) or await self._inspect(name)).image
 
     def why_unresolved(self, image: str) -> str:
         """Why this host has failed to resolve a tag; "" if it has not."""
@@ -148,6 +161,9 @@ class ImageLookups:
         tagged = self._before_pull.get(image) or await self._inspect(image)
         has_moved = await self._tags.has_moved(lookup, tagged.image.id)
         here = replace(tagged.image, is_moved=has_moved and lookup.digest not in tagged.digests)
+        if lookup.source == "tag" and not lookup.digest:
+            here = await self.local.of_tag(lookup.program, image, here)
+            return None if use_in(lookup) else here
         if lookup.source == "digest":
             if not (await self._inspect(reference(image, lookup.digest))).image.id:
                 await self._podman.pull(reference(image, lookup.digest))
@@ -193,25 +209,30 @@ class ImageLookups:
     async def _digest(self, image: str, local: _Local) -> str:
         """The digest under which the registry has this image; "" if it confirms none. The pull also
         gives the image that name, so `podman image prune` leaves it."""
-        for digest in await self._candidates(image, local.digests):
+        for digest in await self._candidates(image, local):
             pull = ("pull", "--quiet", reference(image, digest))
             code, _ = await self._podman.ask(*pull, timeout_s=CONFIRM_TIMEOUT_S)
             if not code:
                 return digest
         return ""
 
-    async def _candidates(self, image: str, digests: tuple[str, ...]) -> list[str]:
+    async def _candidates(self, image: str, local: _Local) -> list[str]:
         """The digests of an image's indexes, or all of its digests if it has no index.
 
         Podman does not say which digest is that of an index. An index lists one of the others. Of
         several indexes, the one that the tag names now comes first.
         """
+        digests = local.digests
         if len(digests) < 2:
             return list(digests)
         current = await self._listed(image) if len(digests) > 2 else None
         indexes: list[str] = []
         for digest in digests:
-            listed = await self._listed(reference(image, digest))
+            # Registries limit the requests for manifests.
+            if stored := await self.documents.manifest(local.image.id, digest):
+                listed = _digests_in(stored.decode(errors="replace"))
+            else:
+                listed = await self._listed(reference(image, digest))
             if listed.intersection(digests):
                 indexes.insert(0, digest)
                 if current in (None, listed):
@@ -222,7 +243,7 @@ class ImageLookups:
         """The digests in a registry's index. Podman fails for most manifests of a single image."""
         inspect = ("manifest", "inspect", name)
         code, output = await self._podman.ask(*inspect, timeout_s=CONFIRM_TIMEOUT_S)
-        return set() if code else set(re.findall(r'"digest": "(\w+:\w+)"', output))
+        return set() if code else _digests_in(output)
 
     async def _inspect(self, name: str) -> _Local:
         """Errors: CannotStart."""
@@ -239,3 +260,7 @@ class ImageLookups:
             tags=frozenset(re.findall(r"^tag=(\S+);$", output, re.MULTILINE)),
             was_pinned=bool(re.search(r"^earlier=\S+@", output, re.MULTILINE)),
         )
+
+
+def _digests_in(manifest: str) -> set[str]:
+    return set(re.findall(r'"digest"\s*:\s*"(\w+:\w+)"', manifest))

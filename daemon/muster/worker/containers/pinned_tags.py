@@ -7,17 +7,12 @@ differs from the digest is no such sign: it may be stale, or name a version that
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Final
 
 import msgspec
-import trio
 
-from muster.base.atomic_files import replacing
 from muster.base.logs import Logger
+from muster.worker.containers.entry_file import EntryFile
 from muster_protocol.programs.images import ImageLookup
-
-ENTRIES_MAX: Final = 5_000
-"""The worker does not learn that a program was removed, so the oldest entries make way."""
 
 
 class _Entry(msgspec.Struct, array_like=True):
@@ -32,14 +27,8 @@ class PinnedTags:
     """The entries, and the file in which they outlast a reboot."""
 
     def __init__(self, path: Path, logger: Logger) -> None:
-        self._path = path
-        self._logger = logger
-        self._saving = trio.Lock()
-        try:
-            entries = msgspec.json.decode(path.read_bytes(), type=list[_Entry])
-        except (OSError, msgspec.DecodeError):  # then the tags count as they are now
-            entries = []
-        self._entries = {(each.program, each.image): each for each in entries}
+        self._file = EntryFile(path, list[_Entry], logger)
+        self._entries = {(each.program, each.image): each for each in self._file.read()}
 
     async def has_moved(self, lookup: ImageLookup, tagged: str) -> bool:
         """Whether the tag names another image than at the first lookup with this digest."""
@@ -62,13 +51,4 @@ class PinnedTags:
         await self._save()
 
     async def _save(self) -> None:
-        async with self._saving:
-            newest = list(self._entries.values())[-ENTRIES_MAX:]
-            try:
-                await trio.to_thread.run_sync(self._write, msgspec.json.encode(newest))
-            except OSError as error:
-                self._logger.warning("tags.unwritten", why=str(error))
-
-    def _write(self, data: bytes) -> None:
-        with replacing(self._path, temporary=self._path.with_suffix(".new"), sync=False) as file:
-            file.write(data)
+        await self._file.write(list(self._entries.values()))

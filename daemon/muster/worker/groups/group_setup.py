@@ -29,6 +29,7 @@ from muster.worker.host.cgroups import Cgroups
 from muster.worker.host.host_command import Account, Commands, volume_variables
 from muster.worker.host.processes import Processes
 from muster.worker.instances import STOPPED_EARLY, CannotStart, OrderedInstance
+from muster_protocol.programs.exchange import RunInstance
 from muster_protocol.programs.records import Task
 
 _T = TypeVar("_T")
@@ -67,7 +68,7 @@ class GroupSetup:
         async with contextlib.AsyncExitStack() as cleanup:
             with instance.preparing:
                 if task.data:
-                    await self._prepare_volume(task, section)
+                    await self._prepare_volume(run, section)
                     shared = Shared(
                         parent=cleanup.enter_context(self._new_parent(run.name)),
                         volume=task.volume,
@@ -82,8 +83,9 @@ class GroupSetup:
                 raise CannotStart(STOPPED_EARLY)
             yield shared
 
-    async def _prepare_volume(self, group: Task, section: WorkerSection) -> None:
+    async def _prepare_volume(self, run: RunInstance, section: WorkerSection) -> None:
         """Errors: CannotStart."""
+        group = run.task
         below = self._commands.data_below
         commands = [member for member in group.members if member.container is None]
         for directory in group.volume if commands else ():
@@ -91,11 +93,13 @@ class GroupSetup:
             await _in_thread(directory, partial(_give, Path(below + directory), account))
         for name, member in zip(group.member_names, group.members, strict=True):
             try:
-                await self._fill(member, Path(below + group.data), section)
+                await self._fill(run, member, Path(below + group.data), section)
             except CannotStart as error:
                 raise CannotStart(f"{name}: {error}") from error
 
-    async def _fill(self, member: Task, directory: Path, section: WorkerSection) -> None:
+    async def _fill(
+        self, run: RunInstance, member: Task, directory: Path, section: WorkerSection
+    ) -> None:
         """Fill the empty named volumes of a member from its image. Errors: CannotStart."""
         empty = []
         for folder, path in named_volumes(member):
@@ -104,6 +108,8 @@ class GroupSetup:
                 empty.append((folder, path))
         if not empty or member.container is None:
             return
+        member = await self._containers.lookups.local.resolved(run.name, run.version, member)
+        assert member.container is not None
         if reason := await self._containers.why_not(member, section):
             raise CannotStart(reason)
         podman = self._containers.podman
