@@ -171,13 +171,10 @@ def test_a_program_without_a_copy_waits_until_its_files_are_deployed_again(lone_
 
 
 def test_verify_replaces_damaged_files_of_an_artifact_and_of_large_code(node):
-    project = large_project("rotten")
-    agent = re.findall(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL)[0]
-    imports = "".join(f"    import {each.stem}\n" for each in project.glob("m*.py"))
-    (project / "embed.py").write_text(f"{agent}\ndef load():\n{imports}")
+    large_project("rotten")
     Path("weights").mkdir()
     Path("weights/vectors.json").write_text('{"tea": [0.25]}')
-    muster(node, "run", "rotten/embed.py", "--name=rotten", "--artifact=model=weights")
+    muster(node, "run", "--pool", "rotten", "--processes=1", "--artifact=model=weights")
     files = [each / "files" for each in unpacked(node, "rotten")]
     names = "vectors.json", "m7.py"
     before = {path: path.read_text() for at in files for name in names for path in at.rglob(name)}
