@@ -21,6 +21,7 @@ from muster.base.world import Clock, Offload
 from muster.worker.artifacts.fetches import Fetches
 from muster.worker.check_commands import CheckCommands
 from muster.worker.containers.containers import Containers
+from muster.worker.containers.image_checks import check_of_oci_image
 from muster.worker.groups.group import Group
 from muster.worker.groups.group_setup import GroupSetup
 from muster.worker.groups.member import Member
@@ -47,7 +48,13 @@ from muster.worker.systemd.journal import UnitJournal
 from muster.worker.systemd.units import runs_unasked, start_unit, why_not_unit, why_not_volume
 from muster_protocol.errors import LocalError, UsageError
 from muster_protocol.programs import ingress, workloads
-from muster_protocol.programs.exchange import CheckProgram, Described, HealthChecked, Killed
+from muster_protocol.programs.exchange import (
+    CheckProgram,
+    Described,
+    HealthChecked,
+    Killed,
+    RunInstance,
+)
 from muster_protocol.programs.reasons import Plain, Reason
 from muster_protocol.programs.records import Container, Task
 
@@ -208,28 +215,34 @@ class AddressDriver(WorkloadDriver[workloads.Address]):
 
 class ContainerDriver(WorkloadDriver[Container]):
     async def why_not(self, check: CheckProgram) -> Reason:
-        reason = await self.host.containers.why_not(check.task, self.host.section())
+        containers = self.host.containers
+        try:
+            task = await containers.lookups.local.resolved(check.name, check.version, check.task)
+        except CannotStart as error:
+            return Plain(str(error))
+        reason = await containers.why_not(task, self.host.section())
         return reason or await self.host.why_unprepared(check)
 
     async def run(self, instance: OrderedInstance, log: InstanceLog) -> ExitStatus:
         run = instance.run
-        task = run.task
         name = container_of(instance)
         section = self.host.section()
         volume = instance.shared.volume if isinstance(instance, Member) else ()
         network = instance.network if isinstance(instance, Member) else ()
         readable = instance.own_secrets if isinstance(instance, Member) else ()
         with instance.preparing:
+            task = await self._with_image(run, log)
             mounts = await self.host.containers.prepare(task, name, section, group_volume=volume)
+            if task.health is not None and task.health.from_image:
+                await self._use_image_check(instance, task, log)
         if instance.preparing.cancelled_caught:
             return ExitStatus(NOT_STARTED, STOPPED_EARLY)
-        if task.health is not None and task.health.from_image:
-            self._use_image_check(instance, log)
         for path in mounts.anonymous:
             log.note(f"the image's VOLUME {path} is not in --data: each start finds it new")
         if mounts.volumes is not None:
-            container = replace(self.workload, volumes=mounts.volumes)
-            run = replace(run, task=replace(task, container=container))
+            assert task.container is not None
+            task = replace(task, container=replace(task.container, volumes=mounts.volumes))
+        run = replace(run, task=task)
         with (
             self.host.files.of_container(task.files) as files,
             self.host.containers.of_instance(
@@ -238,10 +251,25 @@ class ContainerDriver(WorkloadDriver[Container]):
         ):
             return await self.host.runner.run_command(instance, command, log)
 
-    def _use_image_check(self, instance: OrderedInstance, log: InstanceLog) -> None:
+    async def _with_image(self, run: RunInstance, log: InstanceLog) -> Task:
+        """The task with the image that this host runs for it. Errors: CannotStart."""
+        containers = self.host.containers
+        local = containers.lookups.local
+        tag = self.workload.image
+        task = await local.resolved(run.name, run.version, run.task)
+        if task != run.task:
+            log.note(f"after a rollback, it runs its earlier image, not the one that is now {tag}")
+        elif not self.workload.digest:  # a failover does not wait for this
+            containers.podman.nursery.start_soon(local.note_start, run.name, run.version, tag)
+        return task
+
+    async def _use_image_check(
+        self, instance: OrderedInstance, task: Task, log: InstanceLog
+    ) -> None:
         """Errors: CannotStart."""
+        containers = self.host.containers
+        check = containers.health_of(task) or await check_of_oci_image(task, containers.lookups)
         run = instance.run
-        check = self.host.containers.health_of(run.task)
         instance.run = replace(run, task=replace(run.task, health=check))
         if check is None:
             log.note("its image has no HEALTHCHECK, so it runs without a health check")

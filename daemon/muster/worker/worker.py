@@ -28,7 +28,6 @@ from muster.worker.check_commands import CheckCommands
 from muster.worker.containers.containers import Containers
 from muster.worker.containers.image_lookups import ImageLookups
 from muster.worker.containers.networks import Networks
-from muster.worker.containers.pinned_tags import PinnedTags
 from muster.worker.containers.podman import Podman
 from muster.worker.drivers import Drivers
 from muster.worker.exec.service import ExecService
@@ -172,6 +171,7 @@ class Worker:
             serve_volume=self.volumes.take_connection,
             serve_archive=archives.serve,
             serve_code=self._code.serve,
+            serve_files=self._fetches.scrubs.serve,
             serve_exec=self._new_exec_service().serve,
         )
 
@@ -236,10 +236,11 @@ class Worker:
         self._podman = Podman(self.processes, environ, used=runtime / PODMAN_USED.name)
         lookups = ImageLookups(
             self._podman,
-            PinnedTags(Path(section.state_dir) / "tags", self.logger),
+            Path(section.state_dir),
             section=lambda: self._admission.section,
             report=self.driver.complete,
             clock=self.clock,
+            logger=self.logger,
         )
         networks = Networks(self._podman, self._firewall, hosts_files=runtime / "hosts")
         self.containers = Containers(self.commands, self._podman, lookups, networks)
