@@ -115,10 +115,13 @@ LOG_ENTRIES_MAX: Final = 65_536
 """A voter with this many log entries in memory accepts no more. A snapshot is due at half of this
 number at the latest, so only a voter that cannot write snapshots reaches it."""
 
-LOG_CHANGES_MAX: Final = LOG_ENTRIES_MAX - WAITING_COMMANDS_MAX - 1_024
+LOG_URGENT_MAX: Final = LOG_ENTRIES_MAX - 1_024
+"""A leader's own changes may fill its log up to this many entries. The remaining capacity is for
+the entry that each new leader must commit first: a full log must allow a thousand elections."""
+
+LOG_CHANGES_MAX: Final = LOG_URGENT_MAX - WAITING_COMMANDS_MAX
 """A leader with this many log entries accepts no more changes from clients. The remaining capacity
-is for changes that it has already accepted, and for the entry that each new leader must commit
-first: a full log must allow a thousand elections."""
+is for changes that it has already accepted, and for its own."""
 
 STORE_BYTES_MAX: Final = 256 * 1024 * 1024
 """Keys and values of the store, plus the registry's `ENTRY_BYTES` for each. The store is in memory,

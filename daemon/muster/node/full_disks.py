@@ -1,8 +1,8 @@
 """Makes the store read-only while too many members have full disks.
 
 Each member says so by a tag in its metadata (`base.disk_space`). While too few voters have
-free space, the leader takes no changes. A leader whose own disk is full transfers leadership if
-another voter can lead. `store.raft.survivors` decides both.
+free space, the leader takes no changes but its own. A leader whose own disk is full transfers
+leadership if another voter can lead. `store.raft.survivors` decides both.
 """
 
 from __future__ import annotations

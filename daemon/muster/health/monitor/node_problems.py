@@ -17,6 +17,7 @@ from muster_protocol.health.problem_list import broken
 from muster_protocol.health.problems import OUTDATED_DAEMON, RESTART_DAEMON, Problem
 from muster_protocol.programs.failover import FALLBACK_TEXTS, Fallback
 from muster_protocol.store.quorum import Standing
+from muster_protocol.health.sign_rules import NEXT_STEPS
 from muster_protocol.types import Severity
 
 if TYPE_CHECKING:
@@ -39,6 +40,10 @@ SHARED_LAG_GRACE_S: Final = 30.0
 FALLBACK_GRACE_S: Final = 60.0
 """A host returns to fast failover 10 s after a restart or a late heartbeat."""
 
+DISK_HANG_S: Final = 5.0
+"""A sync of the journal that lasts so long is a problem at once. Clients' writes time out after
+twice this time, long before the vital sign `sync` reports it."""
+
 DOWN: Final = (MemberState.FAILED, MemberState.STOPPED)
 
 FALLBACK_FIXES: Final = {
@@ -50,6 +55,7 @@ FALLBACK_FIXES: Final = {
 def node_problems(node: HealthContext) -> Iterator[Problem]:
     """The present problems of this node."""
     yield from _of_host(node)
+    yield from _of_journal(node)
     yield from _of_failover(node)
     yield from _of_installation(node)
     yield from _of_components(node)
@@ -112,6 +118,14 @@ def _of_host(node: HealthContext) -> Iterator[Problem]:
     if hosting is not None and hosting.misses_worker:
         fix = f"on {name}: systemctl start muster-worker"
         yield make_problem(node, "worker", f"{name} runs no programs: its worker does not run", fix)
+
+
+def _of_journal(node: HealthContext) -> Iterator[Problem]:
+    store = node.store()
+    began_at = store.voter.commits.began_at if store is not None and store.voter else 0.0
+    if began_at and node.clock.now() - began_at >= DISK_HANG_S:
+        text = f"the disk of {node.name} hangs: it has taken no write for over {DISK_HANG_S:g} s"
+        yield make_problem(node, "sync", text, NEXT_STEPS["sync"].format(node=node.name))
 
 
 def _of_failover(node: HealthContext) -> Iterator[Problem]:

@@ -293,6 +293,11 @@ class WitnessCalls:
         for."""
         return self._is_asking or not self._has(self._asked)
 
+    @property
+    def has_answered(self) -> bool:
+        """Whether the witness has stored the last mark that it was asked for."""
+        return self.node is not None and self._matched(self.node) >= self._asked
+
     def ask(
         self, connected: Collection[NodeId], now: float, *, is_heartbeat: bool = False
     ) -> tuple[SendFrame, ...]:
@@ -306,8 +311,7 @@ class WitnessCalls:
         if self.node not in connected:
             return ()
         index = self._log.durable_index if self._is_asking else 0
-        has_answered = self._matched(self.node) >= self._asked
-        if not is_heartbeat and (index <= self._asked or not has_answered):
+        if not is_heartbeat and (index <= self._asked or not self.has_answered):
             return ()  # nothing new to ask for, or the last request is still open
         self._asked = max(self._asked, index)
         term = self._log.term_at(index) if index else None
