@@ -175,7 +175,7 @@ NEXT_STEPS: Final[Mapping[str, str]] = {
     "steal": "ask whoever runs the virtual machine, or move it",
     "memory": _MEMORY_USERS,
     "pressure.memory": _MEMORY_USERS,
-    "killed": "see which, on {node}: journalctl -k --grep 'Out of memory'",
+    "killed": "see which, on {node}: journalctl -k --grep 'out of memory'",
     "disk": "see what is large, on {node}: du -xh {what} | sort -h | tail -20",
     "inodes": "see where many files are, on {node}: du -x --inodes {what} | sort -n | tail -20",
     "pressure.io": _DISK_USERS,

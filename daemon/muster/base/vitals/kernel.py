@@ -7,6 +7,10 @@ In a container, what counts is its control group (cgroup v2): its limit of memor
 its killed processes. The container sees it as the root of /sys/fs/cgroup. The root of a host has
 no `memory.max` and `memory.events`, and its pressure is the host's.
 
+**Kills.** The kernel also counts a kill at a control group's own limit, which says nothing about
+the host. Only such a kill follows an event `oom`, which the topmost groups count for all below
+them, also for those that are gone.
+
 **Growth.** Rates, fractions and means since the previous reading, from counters that only grow.
 """
 
@@ -75,6 +79,12 @@ class KernelSigns:
         self._growth = Growth()
         self._cores = 0
         self._readings = 0
+        self._kills = 0
+        self._kills_at_limits = 0
+        self._limit_events: dict[str, int] | None = None
+        """How often a limit was exceeded in each of the topmost control groups."""
+        self._awaits_kill = False
+        """The last reading has seen such an event, and may have come before its kill."""
 
     def read(self, now: float) -> dict[str, float]:
         """All vital signs that this host shows. `now`: monotonic seconds."""
@@ -117,7 +127,24 @@ class KernelSigns:
     def _killed(self) -> Iterator[tuple[str, Counter]]:
         text = _text_if_any(f"{self._sys}/fs/cgroup/memory.events")
         killed = _number(text or _text(f"{self._proc}/vmstat"), "oom_kill")
-        yield "killed", (killed, self._readings)
+        is_at_limit = self._has_exceeded_limit()
+        if is_at_limit or self._awaits_kill:
+            self._kills_at_limits += killed - self._kills
+        self._awaits_kill = is_at_limit
+        self._kills = killed
+        yield "killed", (killed - self._kills_at_limits, self._readings)
+
+    def _has_exceeded_limit(self) -> bool:
+        """Whether a control group has run out of its own memory since the last call."""
+        before = self._limit_events
+        self._limit_events = {
+            path.parent.name: _number(text, "oom")
+            for path in Path(f"{self._sys}/fs/cgroup").glob("*/memory.events")
+            if (text := _text_if_any(str(path)))
+        }
+        return before is not None and any(
+            count > before.get(name, 0) for name, count in self._limit_events.items()
+        )
 
     def _load(self) -> Iterator[tuple[str, float]]:
         if self._cores:

@@ -13,6 +13,7 @@ from muster.base.vitals.host import READ_TIMEOUT_S, HostSigns
 from muster.base.world import TrioClock
 from muster_protocol.base.crypto.certificates import authority_pem
 from muster_protocol.base.crypto.keyring import Key
+from muster_protocol.health.sign_rules import NEXT_STEPS
 from muster_protocol.health.signs import VITAL_SIGNS, sign_of
 from muster_simulator.world import HEALTHY, SimSigns
 
@@ -176,3 +177,29 @@ async def test_a_simulated_sign_grows_as_a_test_says(autojump_clock: MockClock) 
     assert (reading["memory"], reading["steal"]) == (pytest.approx(0.7), 0.3)
     await clock.sleep(1000.0)
     assert (await signs.read())["memory"] == 1.0
+
+
+@pytest.mark.parametrize(
+    ("counts", "expected"),
+    [
+        pytest.param([(8, 6), (8, 6), (8, 7)], [0, 0, 1], id="at a limit, later for the host"),
+        pytest.param([(8, 4), (8, 6)], [0, 0], id="a reading just before the kill"),
+        pytest.param([(7, 6)], [2], id="limits that were exceeded before the start"),
+    ],
+)
+async def test_a_kill_at_the_limit_of_a_control_group_is_not_the_host_s(
+    signs: HostSigns, tmp_path: Path, counts: list[tuple[int, int]], expected: list[int]
+) -> None:
+    killed = []
+    for at_limits, kills in [(7, 4), *counts]:
+        events = {"sys/fs/cgroup/system.slice/memory.events": f"oom {at_limits}\n"}
+        write(tmp_path, events | {"proc/vmstat": f"oom_kill {kills}\n"})
+        killed.append((await signs.read()).get("killed"))
+    assert killed[1:] == expected
+
+
+def test_the_hint_finds_both_of_the_kernel_s_messages() -> None:
+    """journalctl ignores the case only if the pattern has no capital letter."""
+    pattern = NEXT_STEPS["killed"].split("'")[1]
+    for message in ("Out of memory: Killed process", "Memory cgroup out of memory: Killed process"):
+        assert pattern in (message.lower() if pattern.islower() else message)
