@@ -5,9 +5,11 @@ Containers are not tried. User-mode Linux has no time namespaces, so muster refu
 
 from __future__ import annotations
 
+import time
 from typing import Final
 
 from kernel.guest import Guest
+from muster.health.monitor.component import READ_INTERVAL_S
 from systemd.containers import Container
 from systemd.journey import expect
 from systemd.report import Report
@@ -30,6 +32,10 @@ def memory(report: Report, guest: Guest, peer: Container) -> None:
     """Run all steps. Errors: Failed."""
     report.step(f"start two commands with {LIMIT_MIB} MiB each", lambda: _start(guest, peer))
     report.step("one needs more, and only that one is restarted", lambda: _exceed(guest, peer))
+    report.step(
+        "a command of exec needs more, and ends alone", lambda: _exceed_in_exec(guest, peer)
+    )
+    report.step("the status does not blame the host", lambda: _check_status(peer))
 
 
 def _start(guest: Guest, peer: Container) -> None:
@@ -53,3 +59,19 @@ def _exceed(guest: Guest, peer: Container) -> None:
     log = peer.run("muster logs hog")
     expect(f"more than its {LIMIT_MIB} MiB" in log, f"its log does not name the limit: {log}")
     expect(guest.run(neighbour) == before, "the neighbour has other processes")
+
+
+def _exceed_in_exec(guest: Guest, peer: Container) -> None:
+    group = "/sys/fs/cgroup/*/muster-worker.service/copy-neighbour-*"
+    state = f"grep . {group}/cgroup.procs {group}/memory.oom.group"
+    before = guest.run(state)
+    allocate = f"dd if=/dev/zero of=/dev/null count=1 bs={LIMIT_MIB * 2}M"
+    output = peer.run(f"muster exec neighbour -- {allocate} </dev/null || echo code $?")
+    expect("code 137" in output, f"the command was not killed: {output}")
+    expect(guest.run(state) == before, "the program has changed")
+
+
+def _check_status(peer: Container) -> None:
+    time.sleep(2 * READ_INTERVAL_S)
+    status = peer.run("muster status || true")
+    expect("leader" in status and "ran out of memory" not in status, status)

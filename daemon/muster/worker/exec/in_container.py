@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 from muster.base.linux import memfd_create
 from muster.worker.containers.podman import Podman
-from muster.worker.host.host_command import ProcessSpec
+from muster.worker.host.host_command import KILLED_FIRST, ProcessSpec
 from muster.worker.instances import CannotStart
 from muster_protocol.worker.exec import ExecWanted
 
@@ -53,7 +53,7 @@ async def in_container(
         process = json.loads(await trio.Path(config).read_bytes())["process"]
     except (ValueError, KeyError) as error:
         raise CannotStart(f"{config} is no OCI configuration") from error
-    process |= {"args": words, "terminal": False}
+    process |= {"args": words, "terminal": False, "oomScoreAdj": KILLED_FIRST}
     if request.user:
         process["user"] = await _look_up(podman, name, request.user)
         # The runtime then sets that user's HOME.

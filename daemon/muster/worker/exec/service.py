@@ -26,7 +26,7 @@ from muster.worker.exec.in_container import in_container
 from muster.worker.exec.streams import Streams
 from muster.worker.groups.group import Group
 from muster.worker.groups.parents import Parent
-from muster.worker.host.host_command import Commands, ProcessSpec
+from muster.worker.host.host_command import KILLED_FIRST, Commands, ProcessSpec
 from muster.worker.host.processes import Processes, RunningCommand
 from muster.worker.instances import CannotStart, OrderedInstance
 from muster_protocol.worker import exec as e
@@ -105,7 +105,9 @@ class ExecService(msgspec.Struct, eq=False, kw_only=True):
             async with parent.thawed(target.stopping) if parent else contextlib.nullcontext():
                 if program.has_exited:
                     raise CannotStart(NOT_RUNNING)
-                guest = self.processes.start(replace(command, stdio=tuple(streams.theirs)))
+                guest = self.processes.start(
+                    replace(command, stdio=tuple(streams.theirs), oom_score_adj=KILLED_FIRST)
+                )
                 await cleanup.enter_async_context(program.hosting(guest))
                 streams.close_theirs()
                 if parent is not None:

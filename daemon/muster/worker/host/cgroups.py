@@ -46,6 +46,8 @@ class Cgroup:
         self.path = path
         self.tag = tag
         self._is_killed = False
+        self._survived_kills = 0
+        """The kernel's kills up to the end of the last guest."""
 
     def signal(self, number: int) -> None:
         """Send a signal to all its processes. A group that was removed has none."""
@@ -95,17 +97,29 @@ class Cgroup:
             quota_us = max(CPU_QUOTA_US_MIN, int(cpus * CPU_PERIOD_US))
             (self.path / "cpu.max").write_text(f"{quota_us} {CPU_PERIOD_US}")
 
-    def why_killed(self) -> str:
-        """Why the kernel has killed it for lack of memory; "" if it has not."""
+    def share(self, *, has_guests: bool) -> None:
+        """While commands of `muster exec` share its memory, the kernel kills single processes,
+        theirs first, and not the whole group."""
+        if events := self._memory_events():
+            (self.path / "memory.oom.group").write_text("0" if has_guests else "1")
+            self._survived_kills = events["oom_kill"]
+
+    def _memory_events(self) -> dict[str, int]:
         try:
             fields = (self.path / "memory.events").read_text().split()
         except FileNotFoundError:
-            return ""  # this host does not limit memory
-        events = dict(zip(fields[::2], fields[1::2], strict=True))
-        if events["oom_kill"] == "0":
+            return {}  # this host does not limit memory
+        return dict(zip(fields[::2], map(int, fields[1::2]), strict=True))
+
+    def why_killed(self, *, has_sigkill: bool = False) -> str:
+        """Why the kernel has killed it for lack of memory; "" if it has not. Kills while it had
+        guests count only if its command has ended by a SIGKILL, which this worker has not sent."""
+        events = self._memory_events()
+        survived = 0 if has_sigkill and not self._is_killed else self._survived_kills
+        if events.get("oom_kill", 0) <= survived:
             return ""
         limit = (self.path / "memory.max").read_text().strip()
-        if events["oom"] == "0" or limit == "max":
+        if not events["oom"] or limit == "max":
             return "this host ran out of memory"
         return f"it needed more than its {mib(int(limit))} of memory"
 

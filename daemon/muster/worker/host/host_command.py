@@ -116,6 +116,10 @@ def _look_up(name: str) -> Account | None:
     )
 
 
+KILLED_FIRST: Final = 1_000
+"""The highest `oom_score_adj`."""
+
+
 class ProcessSpec(msgspec.Struct, frozen=True, kw_only=True):
     """A command with its environment. `name`: for operators who inspect the host's processes."""
 
@@ -143,6 +147,9 @@ class ProcessSpec(msgspec.Struct, frozen=True, kw_only=True):
     (`process_tags`)."""
     waits_for_all: bool = False
     """Its background processes are not killed when it ends."""
+    oom_score_adj: int = 0
+    """If memory runs out, the kernel kills a process with a higher one first. The worker's own is
+    negative."""
     parent: Path | None = None
     """The control group above its own, if the worker has control groups."""
 

@@ -110,10 +110,16 @@ class RunningCommand:
         return before that, so leave the block as soon as the guest has ended."""
         self._guests[guest] = trio.Event()
         try:
+            self._share_memory()
             yield
         finally:
             await guest.end()
             self._guests.pop(guest).set()
+            self._share_memory()
+
+    def _share_memory(self) -> None:
+        if isinstance(self._tree, _CgroupTree):
+            self._tree.share(has_guests=bool(self._guests))
 
     async def end(self) -> None:
         """Kill what is left of it, and wait for that, even if the caller is cancelled."""
@@ -285,7 +291,9 @@ class _CgroupTree:
 
     def _start(self, command: ProcessSpec, output: int) -> subprocess.Popen[bytes]:
         with (self._group.path / "cgroup.procs").open("wb") as joining:
-            become = functools.partial(_become, command.account, joining.fileno())
+            become = functools.partial(
+                _become, command.account, joining.fileno(), command.oom_score_adj
+            )
             start = functools.partial(_popen, _argv(command), command, output, become)
             return self._group.tag.start(start) if command.is_tagged else start()
 
@@ -325,6 +333,10 @@ class _CgroupTree:
     def kill(self) -> None:
         self._group.kill()
 
+    def share(self, *, has_guests: bool) -> None:
+        """Choose whether the kernel kills single processes or all, if memory runs out."""
+        self._group.share(has_guests=has_guests)
+
     async def kill_strays(self) -> None:
         """Kill what it has started in a container. If the runtime died first, these processes
         would see a regular end of their input."""
@@ -335,7 +347,8 @@ class _CgroupTree:
     def close(self) -> str:
         """Free the resources when no process is left. Returns why the kernel killed them; "" if it
         did not."""
-        reason = self._group.why_killed()
+        has_sigkill = self._process.returncode in (-signal.SIGKILL, 128 + signal.SIGKILL)
+        reason = self._group.why_killed(has_sigkill=has_sigkill)
         self._group.remove()
         return reason
 
@@ -421,13 +434,13 @@ def _popen(
     )
 
 
-def _become(account: Account, joining: int | None = None) -> None:
+def _become(account: Account, joining: int | None = None, oom_score_adj: int = 0) -> None:
     """Runs in the child before it becomes the command. Only system calls are safe there, because
     another thread may have held a lock when the child was made."""
     if joining is not None:
         os.write(joining, b"0")
         # If memory runs out, the kernel should kill the command rather than the worker.
-        os.write(os.open("/proc/self/oom_score_adj", os.O_WRONLY), b"0")
+        os.write(os.open("/proc/self/oom_score_adj", os.O_WRONLY), b"%d" % oom_score_adj)
     if os.geteuid() == 0:
         os.setgroups(account.groups)
         os.setgid(account.gid)

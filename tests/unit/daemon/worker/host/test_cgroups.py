@@ -68,3 +68,16 @@ def test_a_member_has_its_limits_below_its_parent(cgroups: Cgroups) -> None:
     member = cgroups.make("shop", memory_bytes=2**26, parent=parent.path)
     assert (member.path / "memory.max").read_text() == f"{2**26}\n"
     assert (parent.path / "memory.oom.group").read_text() == "0\n", "the others run on"
+
+
+def test_the_kill_of_a_guest_neither_ends_its_program_nor_explains_its_end(tmp_path: Path) -> None:
+    group = Cgroup(tmp_path, ProcessTags(tmp_path, BootClock()).new("web"))
+    (tmp_path / "memory.max").write_text("52428800\n")
+    (tmp_path / "memory.events").write_text("oom 0\noom_kill 0\n")
+    group.share(has_guests=True)
+    assert (tmp_path / "memory.oom.group").read_text() == "0"
+    (tmp_path / "memory.events").write_text("oom 1\noom_kill 1\n")
+    group.share(has_guests=False)
+    assert (tmp_path / "memory.oom.group").read_text() == "1"
+    assert not group.why_killed()
+    assert group.why_killed(has_sigkill=True)
