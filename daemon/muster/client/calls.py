@@ -62,6 +62,7 @@ from muster_protocol.control.connection import (
     ServerHello,
     to_bytes,
 )
+from muster_protocol.control.large_writes import is_large_write
 from muster_protocol.control.methods import METHODS, ChangeParams, Params, Result
 from muster_protocol.control.store import KvGetParams, KvListParams
 from muster_protocol.errors import MusterError, RemoteError, UsageError
@@ -252,6 +253,8 @@ class Call:
         self.request, self._encoded = _encoded_request(method, params, 1)
         self.size = len(self._encoded) + _RETRY_BYTES
         """The most bytes that an attempt has."""
+        self.is_large = is_large_write(method, self.size)
+        """Whether it is a large write, which a busy daemon lets wait."""
         self._result = METHODS[method].result
         self._params = params
         self._is_read = method in READS

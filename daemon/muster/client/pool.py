@@ -4,7 +4,8 @@ All requests of one iteration (turn) of the loop go out in one write. The loop c
 answers come.
 
 **No request blocks another.** A connection takes only as many requests and bytes as the daemon
-reads at a time. Further requests get a further connection.
+reads at a time. Further requests get a further connection. Large writes share none with other
+requests, such as the renewal of a lease, because a busy daemon lets them wait unread.
 
 **A caller may cancel.** The daemon then gets a `Cancel`. If nobody else waits on the connection, it
 is closed instead: a daemon that was stalled then drops the request unread.
@@ -98,7 +99,7 @@ class Pool:
         """None if the daemon's listen backlog is full. Errors: Unreachable."""
         if call.may_repeat:
             for connection in self.connections:
-                if now < connection.fresh_until and connection.has_capacity(call.size):
+                if now < connection.fresh_until and connection.has_capacity(call):
                     return connection
         for connection in self.connections[:]:
             if now >= connection.fresh_until:
@@ -136,6 +137,7 @@ class _Connection:
         self._sizes: dict[int, int] = {}
         """The size of each unanswered request. A cancelled one counts until its `End`."""
         self._in_flight_bytes = 0
+        self._has_large_writes = False
         self._output = bytearray(pool.target.hello(pool.name))
         self._is_write_due = False
         self._is_closed = False
@@ -147,11 +149,13 @@ class _Connection:
     def __del__(self) -> None:
         self._socket.close()  # its event loop may have ended inside the client's block
 
-    def has_capacity(self, size: int) -> bool:
-        """Whether the daemon would go on reading after one more request of this size."""
-        if len(self._sizes) >= REQUESTS_AT_ONCE_MAX:
+    def has_capacity(self, call: Call) -> bool:
+        """Whether this request would neither block the others here, nor be blocked by them."""
+        if not self._sizes:
+            return True
+        if len(self._sizes) >= REQUESTS_AT_ONCE_MAX or call.is_large != self._has_large_writes:
             return False
-        return not self._sizes or self._in_flight_bytes + size <= IN_FLIGHT_BYTES_MAX
+        return self._in_flight_bytes + call.size <= IN_FLIGHT_BYTES_MAX
 
     def add(self, exchange: _Exchange) -> int:
         """Send a request in this turn. Returns its number."""
@@ -160,6 +164,7 @@ class _Connection:
         self._awaited[number] = self._unsent[number] = exchange
         self._sizes[number] = exchange.call.size
         self._in_flight_bytes += exchange.call.size
+        self._has_large_writes = exchange.call.is_large
         if len(self._awaited) == 1:
             self._write()  # a single caller does not pay for a turn of the loop
         else:

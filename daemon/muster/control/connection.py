@@ -9,6 +9,7 @@ A client that is no administrator logs in after its hello (`logins`). Its reques
 Each is then checked, and each result is filtered. `check_login` ends what it may no longer do.
 
 A client that has too much unanswered or unread (`CLIENT_BYTES_MAX`) is not read until it has less.
+Nor is one whose large write waits for its turn (`write_admission`).
 """
 
 from __future__ import annotations
@@ -27,10 +28,12 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 import trio
 
+from muster.base.byte_window import ByteWindow
 from muster.base.notices import RateLimitedNotices
 from muster.control import requests
 from muster.control.logins import Credentials, Door, Login, Logins, groups_of
 from muster.control.scheduler import Poller, RequestScheduler
+from muster.control.write_admission import IN_FLIGHT_BYTES_MAX, ClientWrites
 from muster_protocol.access.rights import NO_RIGHTS
 from muster_protocol.access.tokens import without_tokens
 from muster_protocol.control.connection import (
@@ -48,6 +51,7 @@ from muster_protocol.control.connection import (
     ServerSession,
     to_bytes,
 )
+from muster_protocol.control.large_writes import is_large_write
 from muster_protocol.control.methods import METHODS, Params, Result
 from muster_protocol.control.queues import FILES
 from muster_protocol.control.visibility import visible
@@ -58,7 +62,6 @@ from muster_protocol.types import Severity
 if TYPE_CHECKING:
     from muster.base.world import Clock
 
-RECEIVE_BYTES: Final = 64 * 1024
 INTERNAL: Final = "internal error; see the daemon's log"
 
 
@@ -80,6 +83,7 @@ class Service:
     scheduler: RequestScheduler = field(default_factory=RequestScheduler)
     connections: dict[Connection, None] = field(default_factory=dict)
     budget: requests.ByteBudget[Connection] = field(init=False)
+    writes: ByteWindow[ClientWrites] = field(init=False)
     asks: dict[requests.TurnHandler, list[requests.PendingRequest]] = field(default_factory=dict)
     """Requests that were read in this turn. The server hands them over at its end."""
     unwritten: dict[Connection, None] = field(default_factory=dict)
@@ -87,6 +91,7 @@ class Service:
     has_unwritten: trio.Event = field(default_factory=trio.Event)
 
     def __post_init__(self) -> None:
+        self.writes = ByteWindow(IN_FLIGHT_BYTES_MAX)
         held_mib = requests.HELD_BYTES_MAX // 1024**2
         reason = (
             f"all clients together had {held_mib} MiB of unread replies and unfinished requests, "
@@ -149,6 +154,7 @@ class Connection:
         self._early: list[Received] = []
         """Messages that have come with the hello, and wait for the login."""
         self._session = ServerSession()
+        self.writes = ClientWrites(service.writes, caller.pid, self._update_polling)
         self._requests: dict[int, trio.CancelScope | requests.PendingRequest] = {}
         self._streams_and_waits: dict[int, _LongRequest] = {}
         """Those of `_requests` that `drain` ends: backups too, which would end by themselves."""
@@ -191,13 +197,17 @@ class Connection:
         for message in messages:
             if self.is_open:
                 self._dispatch(message)
+        unfinished_bytes = self._session.unfinished_bytes
+        if self.is_open and (unfinished_bytes or self.writes.unfinished_bytes):
+            self.writes.received(data, unfinished_bytes)
         self._update_polling()
 
     def _receive(self) -> bytes:
         """Receive bytes, and the files that come with the hello. The kernel drops all others."""
+        size = self.writes.receive_bytes()
         if self._session.client is not None or self._caller.files:
-            return self._socket.recv(RECEIVE_BYTES)
-        data, descriptors, _, _ = socket.recv_fds(self._socket, RECEIVE_BYTES, FILES)
+            return self._socket.recv(size)
+        data, descriptors, _, _ = socket.recv_fds(self._socket, size, FILES)
         files = []
         for descriptor in descriptors:
             os.set_inheritable(descriptor, False)
@@ -231,7 +241,8 @@ class Connection:
     def _wants_more(self) -> bool:
         """Whether the server should read more requests of this client."""
         is_full = max(self._session.open_bytes, len(self._unread)) >= requests.CLIENT_BYTES_MAX
-        return not (is_full or self._is_draining or self._login_scope or self._is_taken_over)
+        must_wait = is_full or self.writes.is_waiting
+        return not (must_wait or self._is_draining or self._login_scope or self._is_taken_over)
 
     def _update_polling(self) -> None:
         """Update the number of bytes that the client holds, and the events to wait for. Runs after
@@ -270,6 +281,7 @@ class Connection:
         self._session.clear()
         self._unread.clear()
         service.budget.record(self, 0)
+        self.writes.close()
 
     def abort(self, event: str, reason: str) -> None:
         """Close the connection, and log the reason."""
@@ -392,6 +404,8 @@ class Connection:
         service = self._service
         method = request.method
         params = requests.params_of(request, self._caller)
+        if is_large_write(method, len(request.params)):
+            self.writes.begun(request.id, len(request.params))
         if method in service.turn_handlers:
             ask = requests.PendingRequest(request.id, method, params, self._caller, self)
             self._requests[request.id] = ask
@@ -507,6 +521,8 @@ class Connection:
         self._requests.pop(request_id, None)
         self._streams_and_waits.pop(request_id, None)
         self._session.answered(request_id)
+        if request_id in self.writes.unanswered:
+            self.writes.answered(request_id)
         if isinstance(final, Failure) and final.code is Code.PERMISSION:
             self._service.log_refusal(self._caller, final)
         try:

@@ -126,7 +126,7 @@ async def test_a_shard_reads_the_replica_of_its_host_once_that_has_all_its_saves
         sender: Any = FrameBatcher(send)
         nursery.start_soon(sender.run)
         writer: Any = SimpleNamespace(
-            write=lambda writes, on_saved: saved.append(functools.partial(on_saved, *writes))
+            write=lambda writes, on_saved, *_: saved.append(functools.partial(on_saved, *writes))
         )
         process = link_of(as_node(cluster), writer, cluster.submit, sender, nursery)
 
@@ -199,7 +199,7 @@ async def test_entries_wait_for_the_cluster_version() -> None:
     async with trio.open_nursery() as nursery:
         sender: Any = FrameBatcher(send)
         nursery.start_soon(sender.run)
-        writer: Any = SimpleNamespace(write=lambda writes, _: written.extend(writes))
+        writer: Any = SimpleNamespace(write=lambda writes, *_: written.extend(writes))
         node = as_node(Cluster())
         process = link_of(node, writer, None, sender, nursery)
         save = SaveState("shop", 5, 3, b"x", entries={"a": b"1"})
@@ -222,7 +222,7 @@ async def test_the_daemon_sends_the_answers_of_a_save_only_if_it_is_committed(re
     async with trio.open_nursery() as nursery:
         sender = FrameBatcher(send)
         nursery.start_soon(sender.run)
-        writer = SimpleNamespace(write=lambda _, on_saved: outcomes.append(on_saved))
+        writer = SimpleNamespace(write=lambda _writes, on_saved, *_: outcomes.append(on_saved))
         process = link_of(as_node(Cluster()), writer, None, sender, nursery)
         number = process._line.begin(AgentCall(0, "shop", "buy", b"", "s", 1), endings.append)
         answer = CallReply(number, encode(CallOutcome("bought")))

@@ -8,8 +8,9 @@ from types import SimpleNamespace
 
 import pytest
 import trio
+import trio.testing
 
-from muster.agents.saving import StateWriter
+from muster.agents.saving import IN_FLIGHT_BYTES_MAX, StateWriter
 from muster.base.world import SystemEntropy
 from muster.runtime.inline import InlineSteps
 from muster_protocol.agents.link import SaveState, StateSaved
@@ -123,3 +124,54 @@ async def test_the_store_may_answer_after_the_writer_has_ended():
         writer.close()
     late[0]()
     assert not saved
+
+
+class SlowStore(Store):
+    def __init__(self):
+        super().__init__()
+        self.pending = []
+
+    def begin_commands(self, commands, settle, *, deadline):
+        self.pending += [(command, settle) for command in commands]
+
+    async def apply_all(self):
+        """Returns the most commands that were pending at a time."""
+        most = 0
+        while self.pending:
+            most = max(most, len(self.pending))
+            command, settle = self.pending.pop(0)
+            settle(command, self.registry.apply(command))
+            await trio.testing.wait_all_tasks_blocked()
+        return most
+
+
+LARGE = bytes(190_000)
+ADMITTED = IN_FLIGHT_BYTES_MAX // len(LARGE) + 1
+
+
+def flood(writer, saved):
+    for number in range(60):
+        write = SaveState(f"a{number}", 7, 0, LARGE)
+        writer.write([write], lambda write, _: saved.append(write.agent), "busy")
+
+
+async def test_large_saves_wait_and_another_process_overtakes_them(nursery):
+    store, saved = SlowStore(), []
+    writer = writer_of(store, nursery)
+    flood(writer, saved)
+    writer.write([SaveState("small", 7, 0, b"x")], lambda *_: saved.append("small"), "calm")
+    assert writer.is_backlogged("busy")
+    assert not writer.is_backlogged("calm")
+    assert await store.apply_all() == ADMITTED + 1
+    assert saved.pop(ADMITTED + 1) == "small"
+    assert saved == [f"a{number}" for number in range(60)]
+    assert not writer.is_backlogged("busy")
+
+
+async def test_the_waiting_saves_of_an_ended_process_are_dropped(nursery):
+    store, saved = SlowStore(), []
+    writer = writer_of(store, nursery)
+    flood(writer, saved)
+    writer.forget("busy")
+    await store.apply_all()
+    assert len(saved) == ADMITTED

@@ -16,7 +16,8 @@ import trio
 import trio.testing
 
 from muster.base.world import TrioClock
-from muster.control.connection import RECEIVE_BYTES, Connection
+from muster.client.aio import connect
+from muster.control.connection import Connection
 from muster.control.requests import (
     CLIENT_BYTES_MAX,
     HELLO_TIMEOUT_S,
@@ -28,6 +29,7 @@ from muster.control.requests import (
 )
 from muster.control.scheduler import BEGIN_MAX
 from muster.control.server import CHECK_INTERVAL_S, DRAIN_TIMEOUT_S, ControlServer
+from muster.control.write_admission import IN_FLIGHT_BYTES_MAX, RECEIVE_BYTES
 from muster_protocol.base.wire.framing import FrameDecoder
 from muster_protocol.control.connection import (
     FROM_SERVER,
@@ -636,3 +638,42 @@ async def test_one_question_does_not_wait_for_a_thousand_of_others(
     assert begun == 2_000
     for client in (one, *many):
         await client.stream.aclose()
+
+
+async def test_large_writes_wait_for_their_turn_while_other_requests_pass(
+    tmp_path: Path, nursery: trio.Nursery, autojump_clock: object
+) -> None:
+    asks: list[PendingRequest] = []
+    server = Server(tmp_path / "s", {"kv.get": _large}, turn_handlers={"kv.put": asks.extend})
+    await nursery.start(server.server.run)
+    value = bytes(100_000)
+    async with connect(str(server.path)) as client, trio.open_nursery() as puts:
+        for _ in range(60):
+            puts.start_soon(client.kv.put, "k", value)
+        for _ in range(3):
+            await trio.sleep(0.1)
+            assert 0 < len(asks) <= IN_FLIGHT_BYTES_MAX // len(value) + 1
+            with trio.fail_after(0.1):
+                async with trio.open_nursery() as reads:
+                    for _ in range(3):
+                        reads.start_soon(client.kv.get, "k")
+            while asks:
+                asks.pop().answer(a_kv_result(a_key(), repeated=False))
+        assert server.connections == 61, "the reads have shared none with a write"
+
+
+async def test_clients_that_stop_in_the_middle_of_large_writes_block_no_others(
+    tmp_path: Path, nursery: trio.Nursery, autojump_clock: object
+) -> None:
+    server = Server(tmp_path / "s", {"kv.put": _done})
+    await nursery.start(server.server.run)
+    put = to_bytes(Request(1, "kv.put", PUT | {"value": bytes(VALUE_BYTES_MAX)}))
+    clients = [await BareClient.connect(server) for _ in range(IN_FLIGHT_BYTES_MAX // len(put) + 2)]
+    for client in clients:
+        await client.stream.send_all(put[:100])
+        await trio.testing.wait_all_tasks_blocked()
+    with trio.fail_after(3 * CHECK_INTERVAL_S):
+        for client in reversed(clients):
+            await client.stream.send_all(put[100:])
+            assert isinstance(await client.next(), Reply)
+            await client.stream.aclose()

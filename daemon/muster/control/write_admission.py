@@ -1,0 +1,109 @@
+"""Admit the large writes of all clients by their bytes. The others wait in their sockets.
+
+The first bytes of a frame show its size and its method. If it is a large write and the window is
+full, the daemon reads no more of that connection until it is its turn. So a waiting write takes
+next to no memory here, and its time for the quorum has not begun. All other requests pass.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from muster.base.byte_window import ByteWindow
+from muster_protocol.control.large_writes import (
+    HEAD_BYTES,
+    LARGE_BYTES,
+    begins_large_write,
+    frame_bytes,
+)
+
+IN_FLIGHT_BYTES_MAX: Final = 2 * 1024 * 1024
+"""The large writes of one host's clients: as much as the leader sends to a follower at a time."""
+
+RECEIVE_BYTES: Final = 64 * 1024
+
+
+class ClientWrites:
+    """The large writes of one connection."""
+
+    def __init__(
+        self, window: ByteWindow[ClientWrites], pid: int, on_admitted: Callable[[], None]
+    ) -> None:
+        self._window = window
+        self._pid = pid
+        self._on_admitted = on_admitted
+        self.is_waiting = False
+        """The connection must not be read."""
+        self.unanswered: dict[int, int] = {}
+        """The size of each large write, by its id."""
+        self.unfinished_bytes = 0
+        self._head = b""
+        """The beginning of the unfinished frame."""
+        self._reserved_bytes = 0
+        """The size of that frame, if it waits for the window or counts in it."""
+        self._is_late = False
+
+    def receive_bytes(self) -> int:
+        """How much to read next. While the window is full, no read may hold a whole large write."""
+        if not self._window.is_full:
+            return RECEIVE_BYTES
+        if len(self._head) < HEAD_BYTES:
+            return LARGE_BYTES - HEAD_BYTES
+        return min(RECEIVE_BYTES, frame_bytes(self._head) - self.unfinished_bytes)
+
+    def received(self, data: bytes, unfinished_bytes: int) -> None:
+        """Call this when the whole requests of `data` have begun. `unfinished_bytes`: how much of
+        the next frame has come."""
+        self.unfinished_bytes = unfinished_bytes
+        if unfinished_bytes <= len(data):  # the frame before it has ended
+            self._end_reservation()
+            start = len(data) - unfinished_bytes
+            self._head = data[start : start + HEAD_BYTES]
+        elif len(self._head) < HEAD_BYTES:
+            self._head += data[: HEAD_BYTES - len(self._head)]
+        else:
+            return
+        if len(self._head) == HEAD_BYTES and begins_large_write(self._head):
+            self._reserved_bytes = frame_bytes(self._head)
+            self.is_waiting = not self._window.enter(self._pid, self, self._reserved_bytes)
+
+    def begun(self, request_id: int, size: int) -> None:
+        """Count a whole large write until it is `answered`."""
+        self.unanswered[request_id] = size
+        self._window.in_flight_bytes += size
+
+    def answered(self, request_id: int) -> None:
+        """Free the capacity of a write in `unanswered`."""
+        self._release(self.unanswered.pop(request_id))
+
+    def check(self) -> None:
+        """Call this once a second. A client that is slow or stopped in the middle of a write must
+        not block the others. It may go on sending, but no longer counts until it is done."""
+        if self._is_late:
+            self._end_reservation()
+        self._is_late = self._reserved_bytes > 0 and not self.is_waiting
+
+    def close(self) -> None:
+        """Free all capacity, because the connection has ended."""
+        if self.is_waiting:
+            self._window.withdraw(self._pid, self)
+        else:
+            self._end_reservation()
+        for request_id in tuple(self.unanswered):
+            self.answered(request_id)
+
+    def resume(self) -> None:
+        """The window has admitted the write that waits."""
+        self.is_waiting = False
+        self._on_admitted()
+
+    def _end_reservation(self) -> None:
+        size, self._reserved_bytes = self._reserved_bytes, 0
+        self._is_late = False
+        self._release(size)
+
+    def _release(self, size: int) -> None:
+        self._window.in_flight_bytes -= size
+        for client in self._window.admit():
+            client.resume()
