@@ -33,6 +33,7 @@ from muster.base.net.mesh import QUEUE_MESSAGES_MAX
 from muster.health.events.event_store import CACHED_BYTES_MAX, WAITING_MAX
 from muster.runtime.bus import SUBSCRIPTIONS_MAX
 from muster.store.links import QUEUE_BYTES_MAX, QUEUE_FRAMES_MAX
+from muster.store.proposals import URGENT_BYTES, URGENT_COMMANDS
 from muster_protocol.base.crypto.sealing import CANDIDATES_MAX, PEERS_MAX
 from muster_protocol.limits import (
     PUSH_PULL_MEMBERS_MAX,
@@ -54,8 +55,8 @@ def sizes_of_voter(voter: Any) -> Iterator[Size]:
     yield Size("waiting reads", voter.reads.waiting, WAITING_COMMANDS_MAX)
     proposals = voter.proposals
     registry = voter.replica.registry
-    yield Size("pending commands", proposals.pending, WAITING_COMMANDS_MAX)
-    yield Size("pending command bytes", proposals.pending_bytes, WAITING_BYTES_MAX)
+    yield Size("pending commands", proposals.pending, WAITING_COMMANDS_MAX + URGENT_COMMANDS)
+    yield Size("pending command bytes", proposals.pending_bytes, WAITING_BYTES_MAX + URGENT_BYTES)
     yield Size("sessions", registry.sessions, registry.sessions_max)
     yield Size("store bytes", registry.store_bytes, registry.store_bytes_max)
     for peer, frames, size in voter.links.queued():

@@ -21,12 +21,14 @@ CANNOT_RUN: Final = 77
 class Acceptance(NamedTuple):
     """`short`: the options of the short form; the full form has none. `packages`: Debian's.
     `is_by_name`: it runs only if it is named, because `make test-slow` has its short form, or
-    because it downloads much."""
+    because it downloads much. `needs_quiet`: other load on the machine would fail it, so only
+    `make check-release` runs it, in the full form."""
 
     short: str = ""
     needs_root: bool = False
     packages: tuple[str, ...] = ()
     is_by_name: bool = False
+    needs_quiet: bool = False
 
 
 TESTS: Final = {
@@ -36,6 +38,7 @@ TESTS: Final = {
     "embeddings": Acceptance(is_by_name=True),
     "weights": Acceptance("--mib 20", is_by_name=True),
     "install": Acceptance(packages=("git",), is_by_name=True),
+    "overload": Acceptance("--seconds 30", is_by_name=True, needs_quiet=True),
     "chat": Acceptance(),
     "bandit": Acceptance("--seeds 5"),
     "orders": Acceptance("--orders 30 --kills 3"),

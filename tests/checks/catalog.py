@@ -51,7 +51,11 @@ DEPENDENCIES: Final = (_make("oldest-deps", "test-oldest-deps"), _make("python",
 
 ROTATING: Final = (
     *DEPENDENCIES,
-    *(_make(f"acceptance-{name}", "acceptance", NAME=name) for name in TESTS if name != "site"),
+    *(
+        _make(f"acceptance-{name}", "acceptance", NAME=name)
+        for name, test in TESTS.items()
+        if name != "site" and not test.needs_quiet
+    ),
 )
 
 
@@ -66,6 +70,11 @@ def release(commit: str, test_files: Sequence[str]) -> list[Check]:
         *(slow_tests(f"slow-{n + 1}", test_files[n::SHARDS]) for n in range(SHARDS)),
         *ROTATING,
         _make("acceptance-alerts-full", "acceptance", NAME="alerts", FULL=1),
+        *(
+            _make(f"acceptance-{name}", "acceptance", NAME=name, FULL=1)
+            for name, test in TESTS.items()
+            if test.needs_quiet
+        ),
         _make("rolling-upgrade", "test-rolling-upgrade"),
         _make("tour", "test-tour"),
         *(_make(f"systemd-{part}", "test-systemd", ONLY=part) for part in PARTS),

@@ -1,4 +1,4 @@
-"""The disks of whole nodes fill up, and have free space again later."""
+"""The disks of whole nodes fill up, stall or become slow, and recover later."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import trio
 from muster_protocol.errors import Refused
 from muster_protocol.store.commands import Put
 from muster_simulator.machines.disk import CAPACITY_BYTES
+from muster_simulator.troubled_disks import DisksOptions, DisksRun
 from testkit.control import ask
 from testkit.node_cluster import NodeCluster, SimNode, node_cluster
 
@@ -158,3 +159,42 @@ async def test_a_node_starts_on_a_full_disk(autojump_clock: object) -> None:
         await cluster.until(lambda: follower.components.consistency.voter is not None, 30.0)
         await cluster.put(leader, "k", b"1")
         assert any("the disk of" in what for what in await reasons(follower))
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        DisksOptions(seed=1, trouble="full", spared=1, spares_leader=True),
+        DisksOptions(seed=2, trouble="full", spared=1, spares_leader=True, election="handover"),
+        DisksOptions(seed=3, trouble="stalled", spared=1),
+        DisksOptions(seed=4, trouble="slow", election="handover"),
+        DisksOptions(seed=5, trouble="slow", election="crash", sync_s=3.0),
+    ],
+    ids=lambda options: f"{options.trouble}-{options.election}",
+)
+def test_the_cluster_makes_progress_with_troubled_disks_on_a_majority(
+    options: DisksOptions,
+) -> None:
+    DisksRun(options).run()
+
+
+async def test_the_status_reports_hanging_disks_before_a_write_times_out(
+    autojump_clock: object,
+) -> None:
+    async with node_cluster(3) as cluster:
+        leader, _ = await founded(cluster)
+        await trio.sleep(5.0)
+        for sim in cluster.nodes:
+            sim.host.disk.hang()
+        try:
+            with trio.move_on_after(6.0):
+                await cluster.put(leader, "k", b"1")
+            early = await reasons(leader)
+            await trio.sleep(20.0)
+            late = await reasons(leader)
+        finally:
+            cluster.unblock_all()
+        assert any(what.startswith(f"the disk of {leader.name} hangs") for what in early)
+        assert sum("hangs" in what for what in late) == 3
+        await trio.sleep(20.0)
+        assert await reasons(leader) == []

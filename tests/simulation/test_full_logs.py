@@ -9,6 +9,7 @@ import trio
 
 from muster.store.replica import SNAPSHOTS, SnapshotPolicy
 from muster_protocol.errors import DiskFull, Refused
+from muster_protocol.scheduler.changes import NOTHING
 from muster_protocol.store.commands import Get, NotFound
 from testkit.node_cluster import NodeCluster, SimNode, node_cluster
 
@@ -24,6 +25,7 @@ def small_logs(monkeypatch: pytest.MonkeyPatch) -> None:
     """In the proportions of the real ones."""
     monkeypatch.setattr("muster.store.voter.SNAPSHOTS", POLICY)
     monkeypatch.setattr("muster.store.voter.LOG_CHANGES_MAX", CHANGES_MAX)
+    monkeypatch.setattr("muster.store.voter.LOG_URGENT_MAX", CHANGES_MAX + 10)
     monkeypatch.setattr("muster_protocol.store.raft.replication.LOG_ENTRIES_MAX", CHANGES_MAX + 20)
 
 
@@ -197,3 +199,13 @@ async def test_after_a_power_loss_of_all_no_stale_read_is_called_fresh(
                     assert age_s is None or not isinstance(result, NotFound)
             await trio.sleep(0.01)
         assert age_s is not None
+
+
+@pytest.mark.usefixtures("small_logs")
+async def test_a_full_log_has_a_limited_reserve_for_the_scheduler(autojump_clock: object) -> None:
+    async with node_cluster(3) as cluster:
+        leadership = (await with_full_logs(cluster)).components.consistency.leadership()
+        deadline = trio.current_time() + 10.0
+        results = [await leadership.commit([NOTHING], deadline=deadline) for _ in range(11)]
+        assert results[0] != [None]
+        assert results[-1] == [None]

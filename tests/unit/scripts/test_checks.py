@@ -44,7 +44,8 @@ def test_a_round_of_turns_runs_each_slow_test_and_each_acceptance_test():
     assert all("tests/compat/test_state.py" in slow_files(checks) for checks in turns)
     assert {file for checks in turns for file in slow_files(checks)} == set(FILES)
     commands = {check.command for checks in turns for check in checks}
-    assert {f"make acceptance NAME={name}" for name in catalog.TESTS} <= commands
+    for name, test in catalog.TESTS.items():
+        assert (f"make acceptance NAME={name}" in commands) != test.needs_quiet
 
 
 @pytest.mark.parametrize(

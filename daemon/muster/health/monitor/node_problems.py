@@ -15,9 +15,9 @@ from muster_protocol.base.wire.membership import MemberState
 from muster_protocol.health.cluster_health import IDENTITY
 from muster_protocol.health.problem_list import broken
 from muster_protocol.health.problems import OUTDATED_DAEMON, RESTART_DAEMON, Problem
+from muster_protocol.health.sign_rules import NEXT_STEPS
 from muster_protocol.programs.failover import FALLBACK_TEXTS, Fallback
 from muster_protocol.store.quorum import Standing
-from muster_protocol.health.sign_rules import NEXT_STEPS
 from muster_protocol.types import Severity
 
 if TYPE_CHECKING:

@@ -321,3 +321,15 @@ async def test_too_many_are_refused(
     reads.resolve(2, None)
     with pytest.raises(Refused, match="cannot confirm that it leads"):
         await reads.confirm(deadline=trio.current_time() + 1.0)
+
+
+async def test_the_leaders_own_changes_get_in_when_clients_have_filled_the_queue(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("muster.store.proposals.WAITING_COMMANDS_MAX", 3)
+    monkeypatch.setattr("muster.store.proposals.URGENT_COMMANDS", 2)
+    waiting = Waiting()
+    waiting.begin(0, 1, 2, 3)
+    waiting.begin(100, 101, 102, is_urgent=True)
+    assert list(waiting.outcomes) == [3, 102]
+    assert all(isinstance(outcome, Refused) for outcome in waiting.outcomes.values())
