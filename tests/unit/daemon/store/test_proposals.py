@@ -14,6 +14,7 @@ from muster.store.proposals import (
     BATCH_COMMANDS_ENOUGH,
     IN_FLIGHT_BYTES_MAX,
     IN_FLIGHT_MAX,
+    THROTTLED_BYTES_S,
     PendingChange,
     Proposals,
     Reads,
@@ -333,3 +334,17 @@ async def test_the_leaders_own_changes_get_in_when_clients_have_filled_the_queue
     waiting.begin(100, 101, 102, is_urgent=True)
     assert list(waiting.outcomes) == [3, 102]
     assert all(isinstance(outcome, Refused) for outcome in waiting.outcomes.values())
+
+
+async def test_throttled_changes_keep_their_rate_and_the_leaders_own_pass(
+    autojump_clock: object, nursery: trio.Nursery
+) -> None:
+    waiting = Waiting()
+    batches = waiting.engine.batches
+    nursery.start_soon(waiting.proposals.run)
+    waiting.proposals.is_throttled = True
+    waiting.begin(*range(20), value=bytes(VALUE_BYTES_MAX))
+    await trio.sleep(0.45)
+    assert sum(map(len, batches[:-1])) < 0.45 * THROTTLED_BYTES_S < sum(map(len, batches))
+    waiting.begin(100, is_urgent=True)
+    assert waiting.sessions(batches[-1])[0] == 100
