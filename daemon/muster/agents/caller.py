@@ -452,6 +452,8 @@ class AgentCaller(Agent):
                         messages = await self._admit(process, messages)
                     with self.steps:
                         process.receive(messages)
+                    while self.writer.is_backlogged(process):
+                        await self.writer.wait_for_admission()
                 nursery.cancel_scope.cancel()
         except* CONNECTION_ERRORS:
             pass
@@ -460,6 +462,7 @@ class AgentCaller(Agent):
             process.log_refusal(MALFORMED, first_of(errors))
         finally:
             if process is not None:
+                self.writer.forget(process)
                 process.end()
             with trio.CancelScope(shield=True):
                 await frames.aclose()

@@ -178,13 +178,13 @@ class AgentProcessLink:
         # These states are saved together, which costs the store one commit.
         states = [write for write in writes if not (write.is_apart or self._refuse_entries(write))]
         if states:
-            self._writer.write(states, functools.partial(self._guarded, self._saved))
+            self._writer.write(states, functools.partial(self._guarded, self._saved), self)
         for write in writes:
             # Such a state comes from an agent that ran on in a partition while another host
             # replaced it.
             if write.is_apart:
                 on_saved = functools.partial(self._saved_apart, APARTS.decode(write.value))
-                self._writer.write([write], functools.partial(self._guarded, on_saved))
+                self._writer.write([write], functools.partial(self._guarded, on_saved), self)
 
     def _guarded(self, on_saved: OnSaved, write: link.SaveState, saved: link.StateSaved) -> None:
         """The store calls this while it applies an entry. Malformed parts of a save must not end
