@@ -169,6 +169,7 @@ async def test_a_node_starts_on_a_full_disk(autojump_clock: object) -> None:
         DisksOptions(seed=3, trouble="stalled", spared=1),
         DisksOptions(seed=4, trouble="slow", election="handover"),
         DisksOptions(seed=5, trouble="slow", election="crash", sync_s=3.0),
+        DisksOptions(seed=73, trouble="slow", nodes=5, spared=2, sync_s=3.0),
     ],
     ids=lambda options: f"{options.trouble}-{options.election}",
 )
