@@ -28,7 +28,7 @@ import trio
 
 from muster.base.world import BootClock
 from muster.client.aio import AsyncClient, connect
-from muster.ingress import accounts, caddy, haproxy, storage
+from muster.ingress import accounts, caddy, haproxy, haproxy_log, storage
 from muster.ingress.probes import Probes
 from muster_protocol.control.routes import BackendsResult
 from muster_protocol.errors import LocalError, MusterError, first_of
@@ -58,7 +58,10 @@ class Controller:
         content = (self._files / SETTINGS_FILE).read_bytes()
         self._settings = msgspec.json.decode(content, type=Settings)
         self._slots = haproxy.Slots(self._settings.wait_s)
-        self._probes = Probes(self._settings, self._storage, self._clock)
+        self._errors = haproxy_log.ErrorLog(self._slots.name_of, _note)
+        secrets = os.environ.get("MUSTER_SECRETS")
+        self._certificates = sorted(Path(secrets).iterdir()) if secrets else []
+        self._probes = Probes(self._settings, self._storage, self._clock, self._certificates)
         self._has_routes = trio.Event()
         self._is_stopping = False
         self._logged: dict[str, str] = {}
@@ -84,18 +87,23 @@ class Controller:
         """Returns the port on which it says whether a name has a route."""
         _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
         resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
+        errors, log = os.pipe()
+        self._nursery.start_soon(self._explain_errors, trio.lowlevel.FdStream(errors))
+        self._nursery.start_soon(self._count_errors)
         with socket.create_server(("127.0.0.1", 0)) as ask, socket.socket() as closed:
             closed.bind(("127.0.0.1", 0))  # HAProxy inherits it, so nobody else gets this port
             text = haproxy.configuration(
                 wait_s=self._settings.wait_s,
                 ask_descriptor=ask.fileno(),
+                log_descriptor=log,
                 closed_port=closed.getsockname()[1],
                 connections=min(CONNECTIONS_MAX, (files_max - SPARE_FILES) // 2),
             )
             await trio.Path("haproxy.cfg").write_text(text)
             await trio.Path(haproxy.MAP_FILE).touch()
-            inherited = ask.fileno(), closed.fileno()
+            inherited = ask.fileno(), closed.fileno(), log
             await self._start("haproxy", "-q", "-db", "-f", "haproxy.cfg", pass_fds=inherited)
+            os.close(log)
             await self._until_listening(partial(trio.open_unix_socket, haproxy.API_SOCKET))
             await trio.Path("haproxy.cfg").unlink()  # after a kill, the directory stays
             return int(ask.getsockname()[1])
@@ -115,14 +123,13 @@ class Controller:
     def _prepare_caddy(self, ask_port: int, modules: list[str]) -> None:
         storage.repair_all(self._storage)
         accounts.prepare_accounts(self._storage, self._settings)
-        secrets = os.environ.get("MUSTER_SECRETS")
         acme_root = self._files / ACME_ROOT_FILE
         config = caddy.configuration(
             self._settings,
             storage=self._storage,
             ask_port=ask_port,
             modules=modules,
-            certificates=sorted(Path(secrets).iterdir()) if secrets else (),
+            certificates=self._certificates,
             acme_root=acme_root if acme_root.exists() else None,
         )
         Path("caddy.json").write_bytes(msgspec.json.encode(config))
@@ -153,6 +160,19 @@ class Controller:
             for line in lines:
                 self._probes.read_log(line)
 
+    async def _explain_errors(self, stream: trio.abc.ReceiveStream) -> None:
+        rest = b""
+        async with stream:
+            async for chunk in stream:
+                *lines, rest = (rest + chunk).split(b"\n")
+                for line in lines:
+                    self._errors.read(line.decode(errors="replace"))
+
+    async def _count_errors(self) -> None:
+        while True:
+            await self._clock.sleep(haproxy_log.FLUSH_INTERVAL_S)
+            self._errors.flush()
+
     # --- the cluster --------------------------------------------------------------------------
 
     async def _follow_backends(self) -> None:
@@ -168,7 +188,7 @@ class Controller:
                 valid_until = math.inf
             elif now < asked_at + TABLE_LEASE_S:
                 await haproxy.send(list(self._slots.follow(table, now)))
-                self._probes.follow(table.routes)
+                self._probes.follow(table.routes, table.source)
                 self._log_changes(table)
                 self._has_routes.set()
                 valid_until = asked_at + TABLE_LEASE_S

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import collections
 import math
+import socket
 from collections.abc import Iterator, Sequence
 from typing import Final
 
@@ -27,7 +28,7 @@ import trio
 from muster_protocol.control.routes import BackendRow, BackendsResult
 from muster_protocol.errors import LocalError
 from muster_protocol.programs.ingress import HEALTH_PATH
-from muster_protocol.programs.routes import ROUTES_MAX
+from muster_protocol.programs.routes import HOST_PORTS, ROUTES_MAX
 from muster_protocol.types import Address
 
 # These are relative to the working directory, because the path of a socket has to be short.
@@ -48,13 +49,19 @@ CONNECT_TIMEOUT_S: Final = 2
 COMMANDS_PER_LINE: Final = 100
 """A line has to fit into one buffer."""
 
+HEADER_BYTES_MAX: Final = 64 * 1024
+HEADERS_MAX: Final = 256
+"""Each open request takes two buffers of this size. Browsers send far less."""
+
+LOG_FORMAT: Final = "slot=%[var(txn.slot)] status=%ST state=%ts"
+
 CONFIG: Final = """\
 global
     maxconn {connections}
     stats socket unix@{api} mode 600 level admin
     stats timeout 1m
-    tune.bufsize 65536
-    tune.http.maxhdr 256
+    tune.bufsize {header_bytes}
+    tune.http.maxhdr {headers}
 
 defaults common
     mode http
@@ -82,6 +89,10 @@ frontend names from common
 
 frontend traffic from common
     bind unix@{traffic} mode 600
+    log fd@{log} format raw daemon
+    log-format "{log_format}"
+    option dontlog-normal
+    option dontlognull
     # Caddy has checked the request, but leaves UTF-8 in its query.
     option accept-invalid-http-request
     stick-table type string len 36 size 100k expire 10m store http_req_cnt
@@ -118,7 +129,9 @@ backend writes{slot} from common
 """
 
 
-def configuration(*, wait_s: float, ask_descriptor: int, closed_port: int, connections: int) -> str:
+def configuration(
+    *, wait_s: float, ask_descriptor: int, log_descriptor: int, closed_port: int, connections: int
+) -> str:
     """The requests that wait for one site cannot take all of the `connections`."""
     head = CONFIG.format(
         connections=connections,
@@ -127,6 +140,10 @@ def configuration(*, wait_s: float, ask_descriptor: int, closed_port: int, conne
         map=MAP_FILE,
         request_id=REQUEST_ID,
         ask=ask_descriptor,
+        log=log_descriptor,
+        log_format=LOG_FORMAT,
+        header_bytes=HEADER_BYTES_MAX,
+        headers=HEADERS_MAX,
         health_path=HEALTH_PATH,
         connect_s=CONNECT_TIMEOUT_S,
         retries=math.ceil(wait_s),
@@ -135,6 +152,20 @@ def configuration(*, wait_s: float, ask_descriptor: int, closed_port: int, conne
     share = connections // 3
     slots = (SLOT.format(slot=slot, share=share, closed=closed_port) for slot in range(SLOTS))
     return head + "".join(slots)
+
+
+def source_for(backend: BackendRow, source: str) -> str:
+    """The address from which to connect; "" for any. A routed container admits only the address
+    that this host has in the cluster, `source`, and the kernel might choose another one."""
+    is_ipv6 = ":" in source
+    if not source or backend.port not in HOST_PORTS or is_ipv6 != (":" in backend.host):
+        return ""
+    try:
+        with socket.socket(socket.AF_INET6 if is_ipv6 else socket.AF_INET) as trial:
+            trial.bind((source, 0))
+    except OSError:  # behind NAT, the host does not have it
+        return ""
+    return source
 
 
 class _Server(msgspec.Struct):
@@ -157,9 +188,17 @@ class Slots:
         self._served: set[int] = set()
         """The slots that have a server."""
         self._servers: dict[tuple[int, Address], _Server] = {}
+        self._source = ""
+
+    def name_of(self, slot: str) -> str:
+        """The host name that leads to this slot; "" if none does."""
+        return next((name for name, value in self._map.items() if value == slot), "")
 
     def follow(self, table: BackendsResult, now: float) -> Iterator[str]:
-        """Send requests to these backends, and to no others."""
+        """Send requests to these backends, and to no others. Errors: LocalError."""
+        if table.source and self._source not in ("", table.source):  # servers cannot change theirs
+            raise LocalError(f"the address of this host has changed to {table.source}")
+        self._source = table.source or self._source
         rows = {row.name: row for row in table.routes}
         for name in [name for name in self._slots if name not in rows]:
             self._free.append((self._slots.pop(name), now))
@@ -189,8 +228,10 @@ class Slots:
     def _use_only(self, wanted: dict[tuple[int, Address], BackendRow], now: float) -> Iterator[str]:
         for key, backend in wanted.items():
             if key not in self._servers:
+                source = source_for(backend, self._source)
+                bound = f" source {source}:" if source else ""  # any port
                 for name, options in zip(_names(*key), KINDS.values(), strict=True):
-                    yield f"add server {name} {key[1]} backup {options}"
+                    yield f"add server {name} {key[1]} backup {options}{bound}"
             if key not in self._servers or self._servers[key].disabled_at is not None:
                 yield from (f"enable server {name}" for name in _names(*key))
             self._servers[key] = _Server(backend.node, disabled_at=None, may_have_sessions=True)

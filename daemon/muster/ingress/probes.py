@@ -1,4 +1,4 @@
-"""Checks each name as its clients would: which certificate they get, and whether a backend listens.
+"""Checks each name as its clients would: which certificate they get, and whether a backend answers.
 
 Caddy orders and renews certificates during handshakes. So these probes also make sure that this
 happens before a visitor comes.
@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import math
-import os
 import shutil
 import ssl
 from collections.abc import Iterable
@@ -21,10 +20,12 @@ from cryptography import x509
 from msgspec.structs import replace
 
 from muster.base.world import Clock
+from muster.ingress import backend_probe
 from muster.ingress.accounts import prepare_accounts
 from muster.ingress.storage import AUTHORITY, repair_name
 from muster_protocol.backoff import ExponentialBackoff
 from muster_protocol.control.routes import BackendRow, RouteRow
+from muster_protocol.errors import LocalError
 from muster_protocol.programs.ingress import IngressReport, NameReport, Settings
 
 POLL_INTERVAL_S: Final = 1.0
@@ -33,15 +34,12 @@ HANDSHAKES_MAX: Final = 8
 
 HANDSHAKES_PER_VALIDITY: Final = 30
 HANDSHAKE_INTERVAL_S_MAX: Final = 3_600.0
-ORDER_BACKOFF: Final = ExponentialBackoff(15.0, 1_800.0)
-"""Without a certificate, each handshake may cause an order, and CAs limit failed ones."""
+ORDER_BACKOFF: Final = ExponentialBackoff(15.0, 12 * 3_600.0, factor=4.0)
+"""Without a certificate, each handshake may cause an order. Let's Encrypt limits the failures of a
+name in each hour, and pauses the name after 1,152 in a row."""
 
 ORDER_INTERVAL_S: Final = 0.02
 """Caddy 2.6 refuses orders that begin at the same moment, even without a configured rate limit."""
-
-CONNECT_INTERVAL_S: Final = 10.0
-CONNECT_TIMEOUT_S: Final = 3.5
-"""Time for three SYN packets. `scheduler.downtime` counts on the sum of both."""
 
 ERROR_CHARACTERS_MAX: Final = 400
 ALL_ERRORS_CHARACTERS_MAX: Final = 60_000
@@ -69,7 +67,12 @@ class _Name(msgspec.Struct):
 class Probes:
     """The state of all names, for the `IngressReport`."""
 
-    def __init__(self, settings: Settings, storage: Path, clock: Clock) -> None:
+    def __init__(
+        self, settings: Settings, storage: Path, clock: Clock, files: Iterable[Path] = ()
+    ) -> None:
+        """`files`: the given certificates, each with its chain. Errors: OSError, LocalError."""
+        self._chain_expiries = dict(_chain_expiry(path) for path in files)
+        self._source = ""
         self._address = settings.local_address, settings.https_port
         self._settings = settings
         self._storage = storage
@@ -81,8 +84,9 @@ class Probes:
         self._context.check_hostname = False
         self._context.verify_mode = ssl.CERT_NONE  # an expired one has to be read, too
 
-    def follow(self, routes: Iterable[RouteRow]) -> None:
-        """Probe these names from now on."""
+    def follow(self, routes: Iterable[RouteRow], source: str = "") -> None:
+        """Probe these names from now on. `source`: the address of this host in the cluster."""
+        self._source = source
         before = self._names
         self._names = {}
         for row in routes:
@@ -129,7 +133,7 @@ class Probes:
                         state.handshake_at = now  # Caddy has loaded it by the next round
                     if now >= state.connect_at and state.backends:
                         state.connect_at = math.inf
-                        nursery.start_soon(self._probe_backends, state)
+                        nursery.start_soon(self._probe_backends, name, state)
                 await self._clock.sleep(POLL_INTERVAL_S)
 
     def _stored(self, names: list[str]) -> dict[str, int]:
@@ -158,10 +162,11 @@ class Probes:
             return
         issued = certificate.not_valid_before_utc.timestamp()
         expires = certificate.not_valid_after_utc.timestamp()
+        interval_s = min(HANDSHAKE_INTERVAL_S_MAX, (expires - issued) / HANDSHAKES_PER_VALIDITY)
+        expires = self._chain_expiries.get(certificate, expires)
         if expires != state.report.expires:
             state.report = replace(state.report, issued=max(0, issued), expires=expires, error="")
         state.failures = 0
-        interval_s = min(HANDSHAKE_INTERVAL_S_MAX, (expires - issued) / HANDSHAKES_PER_VALIDITY)
         state.handshake_at = self._clock.now() + interval_s
 
     def _repair(self, name: str, state: _Name) -> None:
@@ -186,25 +191,31 @@ class Probes:
                 return x509.load_der_x509_certificate(tls.getpeercert(binary_form=True))
         return None
 
-    async def _probe_backends(self, state: _Name) -> None:
+    async def _probe_backends(self, name: str, state: _Name) -> None:
         backends = state.backends
-        reason = ""
-        for backend in backends:
-            if not (reason := await self._why_unreachable(backend)):
-                break
+        failures: list[backend_probe.Failure] = []
+
+        async def probe(backend: BackendRow) -> None:
+            if failure := await backend_probe.probe(name, backend, self._source, self._clock):
+                failures.append(failure)
+
+        async with trio.open_nursery() as nursery:
+            for backend in backends:
+                nursery.start_soon(probe, backend)
+        have_all_failed = len(failures) == len(backends)
+        reasons = (each.reason for each in failures if have_all_failed or each.takes_requests)
+        reason = min(reasons, default="")
         if backends == state.backends:
             state.report = replace(state.report, unreachable=reason)
-        state.connect_at = self._clock.now() + (POLL_INTERVAL_S if reason else CONNECT_INTERVAL_S)
+        interval_s = POLL_INTERVAL_S if reason else backend_probe.INTERVAL_S
+        state.connect_at = self._clock.now() + interval_s
 
-    async def _why_unreachable(self, backend: BackendRow) -> str:
-        family = trio.socket.AF_INET6 if ":" in backend.host else trio.socket.AF_INET
-        reason = "no answer"
-        with self._clock.move_on_after(CONNECT_TIMEOUT_S):
-            try:
-                with trio.socket.socket(family) as connection:
-                    await connection.connect((backend.host, backend.port))
-            except OSError as error:
-                reason = os.strerror(error.errno or 0).lower()
-            else:
-                return ""
-        return f"the ingress cannot connect to port {backend.port} of {backend.node}: {reason}"
+
+def _chain_expiry(path: Path) -> tuple[x509.Certificate, float]:
+    """The leaf of a file, and the time at which the first of its certificates expires. Before
+    Python 3.13, a handshake reveals only the leaf. Errors: OSError, LocalError."""
+    try:
+        chain = x509.load_pem_x509_certificates(path.read_bytes())
+    except ValueError as error:
+        raise LocalError(f"{path.name} has no valid chain of certificates") from error
+    return chain[0], min(each.not_valid_after_utc.timestamp() for each in chain)

@@ -43,11 +43,12 @@ class RoutesResult(Result, frozen=True, kw_only=True):
 
 class BackendsResult(Result, frozen=True, kw_only=True):
     """The routes without certificates and problems. `nodes`: the hosts that hold a lease. All
-    programs of other hosts have ended."""
+    programs of other hosts have ended. `source`: the address of this host in the cluster."""
 
     schema: str = "muster.backends/1"
     routes: list[RouteRow]
     nodes: list[str]
+    source: str = ""
 
 
 class ReportParams(Params, frozen=True, kw_only=True):

@@ -88,10 +88,14 @@ def _of_backend(view: RouteView, report: NameReport, wall: float) -> Problem | N
         reason, fix = f"{target} is not up", f"muster explain {name}"
     elif report.unreachable:
         reason = report.unreachable
-        fix = f"check that {target} listens on port {view.route.port}, and not only on loopback"
+        fix = (
+            f"check that {target} serves HTTP on port {view.route.port}, and not only on loopback;"
+            " muster doctor on its host checks the firewall"
+        )
     else:
         return None
-    text = f"{view.route.name} has no backend: {reason}"
+    lack = "a failing backend" if len(view.nodes) > 1 else "no backend"
+    text = f"{view.route.name} has {lack}: {reason}"
     return Problem(f"route:{name}", "", severity, text, fix, wall)
 
 

@@ -2,6 +2,7 @@
 
 On the host nN, it listens on NETWORK.N. It writes each POST into the ledger, and finishes its
 requests after SIGTERM. `/drop` closes the connection without a response, and `/echo` upgrades it.
+`/invalid` answers with a space in a header's name.
 """
 
 import hashlib
@@ -22,6 +23,9 @@ class Handler(BaseHTTPRequestHandler):
     def do_GET(self):
         if self.path.startswith("/drop"):
             self.do_POST()
+            return
+        if self.path == "/invalid":
+            self.wfile.write(b"HTTP/1.1 204 OK\r\nCache-Control : no-cache\r\n\r\n")
             return
         if self.path != "/echo":
             self.reply(headers=dict(self.headers))

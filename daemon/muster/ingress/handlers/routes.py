@@ -52,7 +52,8 @@ class RouteHandlers(LeaderHandlers):
         deadline = self._clock.now() + OVERVIEW_TIMEOUT_S
         overview = await worker_link_of(self._node).overview(routes=True, deadline=deadline)
         nodes = [name for node, name in self._node.names().items() if node in overview.leased]
-        return BackendsResult(routes=list(self._rows(overview.routes)), nodes=nodes)
+        rows = list(self._rows(overview.routes))
+        return BackendsResult(routes=rows, nodes=nodes, source=self._node.address.host)
 
     async def ingress_report(self, params: ReportParams, caller: Caller) -> DoneResult:
         _require_ingress(caller)

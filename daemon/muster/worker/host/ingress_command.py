@@ -4,19 +4,26 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 import shutil
 import signal
 import socket
+import subprocess
 import sys
 from typing import Final
 
 from msgspec.structs import replace
 
 from muster.entry_points import INGRESS
-from muster.worker.host.host_command import ProcessSpec
+from muster.worker.host.host_command import Account, ProcessSpec
 from muster_protocol.programs.ingress import Settings
 
 PACKAGES: Final = ("caddy", "haproxy")
+
+HAPROXY_MIN: Final = (2, 6)
+"""Earlier versions add a server at run time only in their experimental mode, or not at all."""
+
+VERSION_TIMEOUT_S: Final = 5.0
 
 UNUSED_ADDRESS: Final = "127.255.255.254"
 """A port is taken there only if another server listens on all addresses."""
@@ -39,6 +46,8 @@ def why_no_ingress(command: ProcessSpec, settings: Settings, *, runs_here: bool)
     path = ingress_command(command).environment["PATH"]
     if missing := [name for name in PACKAGES if shutil.which(name, path=path) is None]:
         return f"it lacks {' and '.join(missing)}: apt-get install {' '.join(missing)}"
+    if reason := _why_not_haproxy(path, command.account):
+        return reason
     is_ipv6 = ":" in settings.listen
     for port in () if runs_here else (settings.http_port, settings.https_port):
         try:
@@ -50,4 +59,28 @@ def why_no_ingress(command: ProcessSpec, settings: Settings, *, runs_here: bool)
                 return f"it cannot listen on port {port}: {error.strerror}"
             advice = "if that is the host's own Caddy: systemctl disable --now caddy"
             return f"another server has port {port} on all addresses; {advice}"
+    return ""
+
+
+def _why_not_haproxy(path: str, account: Account) -> str:
+    """The declaration can choose the `path`, so HAProxy runs as the program's user. Blocks."""
+    is_other = account.uid != os.geteuid()
+    try:
+        done = subprocess.run(
+            ["haproxy", "-v"],  # noqa: S607 (each host has its own)
+            env={"PATH": path},
+            user=account.uid if is_other else None,
+            group=account.gid if is_other else None,
+            extra_groups=account.groups if is_other else None,
+            capture_output=True,
+            errors="replace",
+            timeout=VERSION_TIMEOUT_S,
+            check=True,
+        )
+    except (OSError, subprocess.SubprocessError) as error:
+        return f"its HAProxy does not run: {error}"
+    found = re.search(r"version (\d+)\.(\d+)", done.stdout)
+    if found and (int(found[1]), int(found[2])) < HAPROXY_MIN:
+        needed = ".".join(map(str, HAPROXY_MIN))
+        return f"it has HAProxy {found[1]}.{found[2]}, and the ingress needs {needed} or later"
     return ""
