@@ -100,6 +100,7 @@ nav:
   - Operate:
       - Install: docs/operating/install.md
       - Ansible: docs/operating/ansible.md
+      - Firewalls: docs/operating/firewalls.md
       - WireGuard: docs/operating/wireguard.md
       - Roles and tokens: docs/operating/roles-and-tokens.md
       - Remote access: docs/operating/remote-access.md

@@ -75,6 +75,9 @@ class Link(Protocol):
     def host_address(self) -> str: ...
 
     @property
+    def member_addresses(self) -> tuple[str, ...]: ...
+
+    @property
     def send_code(self) -> Callable[[CodeWanted], Awaitable[None]]: ...
 
     def voters(self) -> Mapping[NodeId, Address]: ...
@@ -153,7 +156,9 @@ class RenewalRelay:
     def _answered(self, reply: RenewalReply | Poke) -> None:
         if isinstance(reply, RenewalReply):
             self._unanswered_since = None
-            reply = msgspec.structs.replace(reply, address=self._link.host_address)
+            reply = msgspec.structs.replace(
+                reply, address=self._link.host_address, members=self._link.member_addresses
+            )
         self.send(reply)
 
     def _broadcast(self, nursery: trio.Nursery) -> None:

@@ -35,6 +35,7 @@ from muster_protocol.base import features
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.base.wire.heartbeats import HeartbeatAck
 from muster_protocol.base.wire.hello import Purpose
+from muster_protocol.base.wire.membership import MemberState
 from muster_protocol.effects import Effect, Emit, Notify
 from muster_protocol.errors import Refused, RemoteError, first_of
 from muster_protocol.limits import FRAME_BYTES_MAX
@@ -142,6 +143,12 @@ class WorkerLink(Agent):
     def host_address(self) -> str:
         """The address at which the other hosts reach this one."""
         return self._node.address.host
+
+    @property
+    def member_addresses(self) -> tuple[str, ...]:
+        """The IP addresses of all members. One that counts as failed here may run the ingress."""
+        members = (each for each in self._node.members() if each.state is not MemberState.LEFT)
+        return tuple(dict.fromkeys((self.host_address, *(each.address.host for each in members))))
 
     @property
     def misses_worker(self) -> bool:

@@ -20,6 +20,7 @@ from muster.base.config.schema import WorkerSection
 from muster.base.world import Clock, Offload
 from muster.worker.artifacts.fetches import Fetches
 from muster.worker.check_commands import CheckCommands
+from muster.worker.containers.attachments import Attachments
 from muster.worker.containers.containers import Containers
 from muster.worker.groups.group import Group
 from muster.worker.groups.group_setup import GroupSetup
@@ -75,6 +76,7 @@ class Drivers(msgspec.Struct, eq=False, kw_only=True):
     agents: AgentProcesses
     agent_checks: AgentChecks
     containers: Containers
+    attachments: Attachments
     groups: GroupSetup
 
     def of(self, task: Task) -> WorkloadDriver[workloads.Workload]:
@@ -106,6 +108,12 @@ class Drivers(msgspec.Struct, eq=False, kw_only=True):
                     return await self.of(instance.run.task).run(instance, log)
         except CannotStart as error:
             return ExitStatus(NOT_STARTED, Plain(str(error)))
+
+    async def why_not_podman(self, task: Task) -> Reason:
+        """Why this host cannot run a container, give a group its network, or serve their routes."""
+        reason = await self.containers.why_not(task, self.section())
+        address = self.containers.host_address
+        return reason or Plain(await self.attachments.why_no_route(task, address))
 
     async def why_unprepared(self, check: CheckProgram) -> Reason:
         """Why this host lacks the blobs or the packages of a task. The lock may be a blob."""
@@ -208,7 +216,7 @@ class AddressDriver(WorkloadDriver[workloads.Address]):
 
 class ContainerDriver(WorkloadDriver[Container]):
     async def why_not(self, check: CheckProgram) -> Reason:
-        reason = await self.host.containers.why_not(check.task, self.host.section())
+        reason = await self.host.why_not_podman(check.task)
         return reason or await self.host.why_unprepared(check)
 
     async def run(self, instance: OrderedInstance, log: InstanceLog) -> ExitStatus:
@@ -236,7 +244,8 @@ class ContainerDriver(WorkloadDriver[Container]):
                 run, name, *mounts.options, *network, *files, readable=readable
             ) as command,
         ):
-            return await self.host.runner.run_command(instance, command, log)
+            async with self.host.attachments.of(instance, name, in_group=bool(network)):
+                return await self.host.runner.run_command(instance, command, log)
 
     def _use_image_check(self, instance: OrderedInstance, log: InstanceLog) -> None:
         """Errors: CannotStart."""
@@ -278,7 +287,7 @@ class GroupDriver(WorkloadDriver[workloads.Group]):
     async def why_not(self, check: CheckProgram) -> Reason:
         reason: Reason = ""
         if check.task.has_network:
-            reason = await self.host.containers.why_not(check.task, self.host.section())
+            reason = await self.host.why_not_podman(check.task)
         return reason or await super().why_not(check)
 
     async def run(self, instance: OrderedInstance, log: InstanceLog) -> ExitStatus:

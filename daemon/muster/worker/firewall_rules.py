@@ -1,26 +1,19 @@
-"""The worker's packet filter rules, for nftables or else for iptables. All of them drop new IPv4
-connections, so they hold whatever netavark or the host's own firewall accepts.
-
-They are in the table `ip muster`, or in the chains `MUSTER-*` of the table `mangle`. Both come
-before destination NAT, and each change replaces all rules in one transaction.
-"""
+"""The worker's packet filter rules, which `firewall_tables` installs. Drops concern only new
+connections."""
 
 from __future__ import annotations
 
-import shutil
-import subprocess
-from collections.abc import Sequence
+import ipaddress
+from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
-from muster_protocol.errors import LocalError
+from muster.base.netfilter.ruleset import FAMILIES
+from muster_protocol.programs.ports import Published
 
-HOOKS: Final = ("prerouting", "forward", "output")
+Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 CHECK_TTL: Final = 255
 """Health checks send with this TTL. Unlike a packet mark, it cannot affect policy routing."""
-
-TIMEOUT_S: Final = 10.0
-"""For each command. It usually takes 10 ms, but may wait for netavark's lock."""
 
 
 class Drop(NamedTuple):
@@ -31,18 +24,51 @@ class Drop(NamedTuple):
     iptables: str
 
 
-def isolating(bridge: str) -> list[Drop]:
+class Accept(NamedTuple):
+    """The packets to accept in spite of the policy of an iptables chain."""
+
+    chain: str
+    iptables: str
+
+
+Rule = Drop | Accept
+
+
+class Bridge(NamedTuple):
+    """The interface of a Podman network."""
+
+    name: str
+    subnets: tuple[Network, ...]
+    has_dns: bool
+    is_default: bool = False
+
+    @property
+    def versions(self) -> list[int]:
+        return [subnet.version for subnet in self.subnets]
+
+
+class Attachment(NamedTuple):
+    """The bridges of a container, and the host's ports that lead to it."""
+
+    bridges: Sequence[Bridge]
+    routed: Sequence[int] = ()
+    published: Sequence[Published] = ()
+
+    @property
+    def ports(self) -> list[tuple[str, int]]:
+        """The protocol and the number of its IPv4 ports; of a range, only the first."""
+        published = [(x.protocol, x.outside[0]) for x in self.published if ":" not in x.address]
+        return [*(("tcp", port) for port in self.routed), *published]
+
+
+def isolating(bridge: str, version: int = 4) -> Iterator[Drop]:
     """Other networks reach this bridge only by published ports, but not by those on loopback."""
     nft = f'oifname "{bridge}" iifname != "{bridge}"'
     iptables = f"-o {bridge} ! -i {bridge} -m conntrack"
-    return [
-        Drop("forward", f"{nft} ct status & dnat == 0", f"{iptables} ! --ctstate DNAT"),
-        Drop(
-            "forward",
-            f"{nft} ct original ip daddr 127.0.0.0/8",
-            f"{iptables} --ctorigdst 127.0.0.0/8",
-        ),
-    ]
+    yield Drop("forward", f"{nft} ct status & dnat == 0", f"{iptables} ! --ctstate DNAT")
+    if version == 4:
+        nft += " ct original ip daddr 127.0.0.0/8"
+        yield Drop("forward", nft, f"{iptables} --ctorigdst 127.0.0.0/8")
 
 
 def hiding(address: str, protocol: str, ports: range) -> list[Drop]:
@@ -62,58 +88,52 @@ def closing(address: str) -> list[Drop]:
     ]
 
 
-def install(rules: Sequence[Drop]) -> None:
-    """Replace all rules. Without any, nothing of muster is left. Blocks. Errors: LocalError."""
-    has_nft = shutil.which("nft") is not None
-    if has_nft:
-        _run("nft", "--file", "-", text=_nft_script(rules))
-    if shutil.which("iptables"):  # it has the earlier rules if nftables was installed since
-        _install_iptables(() if has_nft else rules)
-    elif rules and not has_nft:
-        raise LocalError("there is no packet filter: apt install nftables")
-
-
-def _nft_script(rules: Sequence[Drop]) -> str:
-    lines = ["add table ip muster", "delete table ip muster"]
-    if rules:
-        lines.append("add table ip muster")
-        for hook in HOOKS:
-            lines += [
-                f"add chain ip muster {hook} {{ type filter hook {hook} priority mangle; }}",
-                f"add rule ip muster {hook} ct state established,related accept",
-            ]
-        lines += [f"add rule ip muster {rule.hook} {rule.nft} drop" for rule in rules]
-    return "\n".join([*lines, ""])
-
-
-def _install_iptables(rules: Sequence[Drop]) -> None:
-    present = _run("iptables-save").split("\n")
-    lines = []
-    for hook in HOOKS:
-        chain = f"MUSTER-{hook.upper()}"
-        jump = f"{hook.upper()} -j {chain}"
-        has_jump = f"-A {jump}" in present
-        if rules:
-            lines.append(f":{chain} - [0:0]")  # creates the chain, or empties it
-            lines += [] if has_jump else [f"-I {jump}"]
-            lines.append(f"-A {chain} -m conntrack --ctstate ESTABLISHED,RELATED -j RETURN")
-            lines += [f"-A {chain} {rule.iptables} -j DROP" for rule in rules if rule.hook == hook]
-        elif has_jump:
-            lines += [f"-D {jump}", f"-F {chain}", f"-X {chain}"]
-    if lines:
-        script = "\n".join(["*mangle", *lines, "COMMIT", ""])
-        _run("iptables-restore", "--wait", "--noflush", text=script)
-
-
-def _run(*argv: str, text: str = "") -> str:
-    """The output of a command that reads `text`. Errors: LocalError."""
-    try:
-        done = subprocess.run(  # noqa: S603 (our own argv)
-            argv, input=text, capture_output=True, text=True, timeout=TIMEOUT_S, check=False
+def guarding(attachment: Attachment, sources: Sequence[Network], version: int) -> Iterator[Drop]:
+    """Only this host and the `sources`, which must not overlap, reach the routed ports."""
+    listed = ", ".join(map(str, sources))
+    nft = f" {FAMILIES[version]} saddr != {{ {listed} }}" if sources else ""
+    iptables = "".join(f" -m iprange ! --src-range {each[0]}-{each[-1]}" for each in sources)
+    for port in attachment.routed:
+        yield Drop(
+            "prerouting",
+            f'tcp dport {port} iifname != "lo" fib daddr type local{nft}',
+            f"! -i lo -p tcp --dport {port} -m addrtype --dst-type LOCAL{iptables}",
         )
-    except (OSError, subprocess.TimeoutExpired) as error:
-        raise LocalError(f"{argv[0]} fails: {error}") from error
-    if done.returncode:
-        first_line = done.stderr.strip().partition("\n")[0]
-        raise LocalError(f"{argv[0]} fails: {first_line}")
-    return done.stdout
+        if attachment.bridges:  # without NAT, a connection would hang at Podman's own socket
+            yield Drop("input", f"tcp dport {port}", f"-p tcp --dport {port}")
+        for bridge in attachment.bridges:
+            if bridge.is_default:
+                yield from isolating(bridge.name, version)
+
+
+def connecting(bridge: Bridge, version: int) -> Iterator[Accept]:
+    """Containers reach other hosts, each other, and their DNS server. Podman allows this too, but
+    its own nftables table cannot override a policy of iptables."""
+    yield Accept("FORWARD", f"-o {bridge.name} -m conntrack --ctstate ESTABLISHED,RELATED")
+    for subnet in (each for each in bridge.subnets if each.version == version):
+        outgoing = f"-i {bridge.name} -s {subnet}"
+        yield Accept("FORWARD", outgoing)
+        for protocol in ("udp", "tcp") if bridge.has_dns else ():
+            yield Accept("INPUT", f"{outgoing} -d {subnet} -p {protocol} --dport 53")
+
+
+def opening_routed(bridge: Bridge, port: int, sources: Sequence[Network]) -> Iterator[Accept]:
+    """The `sources` reach this routed port."""
+    for source in sources:
+        yield Accept("FORWARD", f"-s {source} {_translated(bridge, 'tcp', range(port, port + 1))}")
+
+
+def opening_published(bridge: Bridge, port: Published, version: int) -> Iterator[Accept]:
+    """Everybody reaches this port at its declared address, unless that is on loopback."""
+    match = _translated(bridge, port.protocol, port.outside)
+    if port.address:
+        address = ipaddress.ip_address(port.address)
+        if address.is_loopback or address.version != version:
+            return
+        match += "" if address.is_unspecified else f" --ctorigdst {address}"
+    yield Accept("FORWARD", match)
+
+
+def _translated(bridge: Bridge, protocol: str, ports: range) -> str:
+    original = f"--ctorigdstport {ports[0]}" + (f":{ports[-1]}" if len(ports) > 1 else "")
+    return f"-o {bridge.name} -p {protocol} -m conntrack --ctstate DNAT {original}"

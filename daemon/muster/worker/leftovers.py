@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from muster.volumes.btrfs.mounting import release_all
-from muster.worker import firewall_rules, systemctl
+from muster.worker import firewall_tables, systemctl
 from muster.worker.network_removal import remove_networks
 from muster_protocol.errors import LocalError
 
@@ -88,7 +88,7 @@ def remove_containers() -> None:
             )
             if not removed.returncode:
                 remove_networks(f"label={LABEL}")
-                firewall_rules.install(())
+                firewall_tables.remove_all()
                 return
         print(removed.stderr, end="", file=sys.stderr)
     except (subprocess.TimeoutExpired, LocalError) as error:

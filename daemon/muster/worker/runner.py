@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Sequence
 from functools import partial
@@ -30,6 +31,10 @@ from muster_protocol.programs.reasons import Plain
 LAST_OUTPUT_TIMEOUT_S: Final = 1.0
 """How long the worker waits for the last output of an instance that has ended. Another process may
 keep its pipe open."""
+
+NETWORK_POLL_INTERVAL_S: Final = 0.05
+NETWORK_TIMEOUT_S: Final = 60.0
+"""After this time, a health check begins all the same, so that it ends a Podman that hangs."""
 
 
 class Runner(msgspec.Struct, eq=False):
@@ -106,6 +111,7 @@ class Runner(msgspec.Struct, eq=False):
                 instance.report(HealthChecked(run.epoch, running.problem, may_go_on=True))
 
         async def check() -> None:
+            await self._until_ports_forwarded(instance)
             while True:  # once for each health check that it gets
                 with trio.CancelScope() as instance.checking:
                     if (spec := instance.run.task.health) is None:
@@ -126,6 +132,15 @@ class Runner(msgspec.Struct, eq=False):
             status = await running.wait()
             nursery.cancel_scope.cancel()
         return status
+
+    async def _until_ports_forwarded(self, instance: OrderedInstance) -> None:
+        """Podman listens on a container's ports before it forwards them, and never accepts there.
+        It creates the container once the network is set up."""
+        task = instance.run.task
+        if task.container is not None and (task.container.routed or task.container.publish):
+            with self.clock.move_on_after(NETWORK_TIMEOUT_S if task.health else math.inf):
+                while instance.lacks_container:
+                    await self.clock.sleep(NETWORK_POLL_INTERVAL_S)
 
     async def run_beside(
         self, instance: OrderedInstance, argv: Sequence[str], timeout_s: float

@@ -25,11 +25,13 @@ from muster.worker import health
 from muster.worker.admission import Admission
 from muster.worker.artifacts.fetches import Fetches
 from muster.worker.check_commands import CheckCommands
+from muster.worker.containers.attachments import Attachments
 from muster.worker.containers.containers import Containers
 from muster.worker.containers.image_lookups import ImageLookups
 from muster.worker.containers.networks import Networks
 from muster.worker.containers.pinned_tags import PinnedTags
 from muster.worker.containers.podman import Podman
+from muster.worker.containers.podman_rules import PodmanRules
 from muster.worker.drivers import Drivers
 from muster.worker.exec.service import ExecService
 from muster.worker.groups.group import Group
@@ -124,7 +126,7 @@ class Worker:
         output = Path(section.state_dir) / "output"
         self.logs = Logs(output, clock=clock, offload=self._offload, logger=logger)
         self.addresses = Addresses()
-        self._firewall = Firewall(clock=clock, logger=logger)
+        self._firewall = Firewall(section, clock=clock, logger=logger)
         self._held_addresses = HeldAddresses(
             self.addresses, self._firewall, clock=clock, logger=logger
         )
@@ -197,6 +199,7 @@ class Worker:
             agents=self.agents,
             agent_checks=self.agent_checks,
             containers=self.containers,
+            attachments=self._attachments,
             groups=self._groups,
         )
 
@@ -243,6 +246,10 @@ class Worker:
         )
         networks = Networks(self._podman, self._firewall, hosts_files=runtime / "hosts")
         self.containers = Containers(self.commands, self._podman, lookups, networks)
+        self._podman_rules = PodmanRules(
+            self._podman, self._firewall, clock=self.clock, logger=self.logger
+        )
+        self._attachments = Attachments(self._podman, networks, self._firewall, self._podman_rules)
         self._groups = GroupSetup(
             self.commands,
             self.containers,
@@ -266,6 +273,7 @@ class Worker:
     def _deliver(self, message: object) -> None:
         if isinstance(message, RenewalReply):
             self.containers.host_address = message.address
+            self._firewall.admit(message.members)
         self.driver.complete(message)
 
     def _request_stream(self, request: DataStreamWanted | CodeWanted) -> bool:
@@ -282,6 +290,7 @@ class Worker:
             self._nursery.start_soon(self.agents.run)
             self._nursery.start_soon(self._podman.run)
             self._nursery.start_soon(self._firewall.run)
+            self._nursery.start_soon(self._podman_rules.run)
             self._nursery.start_soon(self.server.run, listener)
             self._nursery.start_soon(
                 report_usage, self._instances, self.clock, self.driver.complete
@@ -317,6 +326,7 @@ class Worker:
         self.commands.accounts = accounts
         self._admission.section = section
         self.volumes.section = section
+        self._firewall.apply_settings(section)
         self._environments.apply_settings(section)
         self._report_facts()
 

@@ -503,6 +503,9 @@ class RenewalReply(msgspec.Struct, frozen=True, array_like=True, tag=2):
     tag: bytes = b""
     """A hash of all orders, as the worker has them after this reply (`orders`)."""
     changes: OrderChanges | None = None
+    members: tuple[str, ...] = ()
+    """The worker's own daemon adds the IP addresses of all members, which may reach routed ports.
+    An earlier worker ignores them."""
 
 
 class Poke(msgspec.Struct, frozen=True, array_like=True, tag=3):

@@ -36,6 +36,8 @@ RELOADED_BY_WORKER: Final = (
     "worker.privileges",
     "worker.data",
     "worker.addresses",
+    "worker.route_sources",
+    "worker.open_ports",
     "worker.labels",
     "worker.gpus",
     "worker.package_indexes",

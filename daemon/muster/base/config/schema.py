@@ -343,6 +343,10 @@ class WorkerSection(Section, frozen=True, kw_only=True):
     """How fast a scrub reads, on this host and on that of the replica."""
     addresses: Annotated[tuple[str, ...], msgspec.Meta(max_length=100)] = ()
     """Addresses that programs may bring to this host, with their prefix lengths."""
+    route_sources: Annotated[tuple[str, ...], msgspec.Meta(max_length=100)] = ()
+    """The addresses and networks that reach routed containers, besides the cluster's members."""
+    open_ports: Literal["all", "routed", "none"] = "all"
+    """Which declared ports of containers pass a default policy of iptables that drops."""
     labels: Annotated[tuple[Label, ...], msgspec.Meta(max_length=16)] = ()
     """NAME=VALUE. A program can demand them. Each renewal carries them, hence the bound."""
     gpus: Annotated[tuple[GpuId, ...], msgspec.Meta(max_length=64)] = ("auto",)

@@ -26,6 +26,7 @@ from muster.client.errors import SocketForbidden, TimedOut
 from muster.control.cli.requests import Requests
 from muster.health.doctor import state_directory, this_host
 from muster.health.doctor.findings import CHECKS, Finding, fail, of_problem, ok, skip, warn
+from muster.health.doctor.firewall import check_firewall
 from muster.health.doctor.peer_check import Target
 from muster.health.doctor.peer_findings import OF_PEERS, evaluate_peers
 from muster_protocol.control import methods as m
@@ -271,6 +272,10 @@ def _host_findings(
     yield this_host.check_group(config.control.group)
     yield this_host.check_name(config.node.name)
     yield from this_host.check_addresses(config, named, nameless, is_member=bool(cluster))
+    seen = replies.diagnosis.peers if replies.diagnosis else ()
+    nodes = [parse_address(each.address, default_port=NODE_PORT) for each in seen]
+    nodes = nodes or [*peers, *this_host.other_nodes(config, named)]
+    yield check_firewall(config.worker, (each.host for each in nodes), host.uid)
     access = state_directory.check_directory(directory, host.uid, runs=runs)
     yield from access
     holder = None if runs else state_directory.holder_of(directory)

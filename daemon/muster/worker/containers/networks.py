@@ -28,6 +28,7 @@ import trio
 from muster.worker.containers.hosts_file import own_hosts_file
 from muster.worker.containers.options import container_name
 from muster.worker.containers.podman import Podman, last_line
+from muster.worker.firewall_rules import Bridge
 from muster.worker.host.firewall import Firewall
 from muster.worker.instances import CannotStart
 from muster.worker.leftovers import LABEL
@@ -64,6 +65,8 @@ class Networks:
         self._hosts_files = hosts_files
         self._podman = podman
         self._numbers = itertools.count(1)
+        self._bridges: dict[int, Bridge] = {}
+        """By the epoch of their group."""
         self._has_netavark = False
         """Only success is cached: `podman info` is slow, and each group is checked often."""
 
@@ -94,12 +97,18 @@ class Networks:
         name = container_name(run.name, run.slot, f"{run.epoch}_{next(self._numbers)}")
         try:
             subnet, bridge = await self._create(name, run.name)
+            self._bridges[run.epoch] = Bridge(bridge, (subnet,), has_dns=True)
             hosts_file = self._write_hosts_file(run.task, name, subnet)
             async with self._firewall.isolating(bridge):
                 yield member_options(run.task, name, subnet, hosts_file)
         finally:
+            self._bridges.pop(run.epoch, None)
             (self._hosts_files / name).unlink(missing_ok=True)
             self._podman.nursery.start_soon(self._remove, name, run)
+
+    def bridge_of(self, member: RunInstance) -> Bridge:
+        """The bridge of the running group to which a member belongs."""
+        return self._bridges[member.epoch]
 
     async def _create(self, name: str, program: str) -> tuple[ipaddress.IPv4Network, str]:
         """Returns the network's subnet and bridge. Errors: CannotStart."""

@@ -116,6 +116,7 @@ async def carrying(site: Site) -> AsyncIterator[None]:
         renew_locally=lambda renew, send: site.taken.append(renew),
         data=site,
         host_address="",
+        member_addresses=(),
     )
     carrier = RenewalRelay(worker, link)
     async with trio.open_nursery() as nursery:

@@ -1,0 +1,1 @@
+"""Reads the packet filter of this host: nftables and iptables."""

@@ -1,0 +1,154 @@
+"""Restores Podman's packet filter rules after a reload of the host's firewall has deleted them.
+
+Without them, a container reaches no other host, and connections to its ports hang: Podman holds
+each port with a socket on which nobody accepts. `podman network reload` writes the rules again, but
+interrupts the container's network for a moment. So it is repeated only for rules that this worker
+has seen before. Podman may be set up to write other rules, or none.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ipaddress
+import re
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Final
+
+import msgspec
+import trio
+
+from muster.base.logs import Logger
+from muster.base.netfilter.ruleset import Ruleset, run
+from muster.base.world import Clock
+from muster.worker.containers.podman import Podman, last_line
+from muster.worker.firewall_rules import Attachment
+from muster.worker.host.firewall import POLL_INTERVAL_S, Firewall
+from muster.worker.instances import PAYLOAD, OrderedInstance
+from muster_protocol.backoff import ExponentialBackoff
+from muster_protocol.errors import LocalError
+
+RELOAD_TIMEOUT_S: Final = 60.0
+"""For each container. If Podman is killed meanwhile, the container is left without a network."""
+
+RELOAD_BACKOFF: Final = ExponentialBackoff(POLL_INTERVAL_S, 60.0)
+
+FORWARDED_PORTS: Final = r"(tcp|udp|sctp) (?:--)?dport (\d+)(?:[:-](\d+))? (?:-j DNAT|dnat) "
+SOURCES: Final = r"(?:-A POSTROUTING -s|ip saddr) (\d+\.\d+\.\d+\.\d+(?:/\d+)?) "
+"""Both match the syntax of iptables and that of nftables."""
+
+
+class _Watched(msgspec.Struct):
+    instance: OrderedInstance
+    attachment: Attachment
+    ruleset: Ruleset | None = None
+    """The last one in which it needed no repair."""
+    seen: set[str] = set()
+    tried: set[str] = set()
+    """The rules that were there once, and those for which Podman was asked."""
+    attempts: int = 0
+    retry_at: float = 0.0
+
+
+class PodmanRules:
+    """Watches the rules of this host's containers."""
+
+    def __init__(self, podman: Podman, firewall: Firewall, *, clock: Clock, logger: Logger) -> None:
+        self._podman = podman
+        self._firewall = firewall
+        self._clock = clock
+        self._logger = logger
+        self._watched: dict[str, _Watched] = {}
+        self._added = trio.Event()
+
+    @contextlib.contextmanager
+    def watching(
+        self, name: str, instance: OrderedInstance, attachment: Attachment
+    ) -> Iterator[None]:
+        """Restore the rules of the container `name` during this block."""
+        self._watched[name] = _Watched(instance, attachment)
+        self._added.set()
+        try:
+            yield
+        finally:
+            self._watched.pop(name, None)
+
+    async def run(self) -> None:
+        """Repair until cancelled. Containers with ports come first."""
+        while True:
+            if not self._watched:
+                self._added = trio.Event()
+                await self._added.wait()
+            await self._clock.sleep(POLL_INTERVAL_S)
+            ruleset = await self._firewall.repair()
+            due = [item for item in self._watched.items() if item[1].ruleset is not ruleset]
+            for name, watched in sorted(due, key=lambda item: not item[1].attachment.ports):
+                if self._clock.now() >= watched.retry_at and _is_running(watched.instance):
+                    await self._check(name, watched)
+
+    async def _check(self, name: str, watched: _Watched) -> None:
+        # Without muster's own rules, Podman's would open the routed ports to everybody.
+        ruleset = await self._firewall.repair(at_once=not watched.seen)
+        if ruleset is None:
+            return
+        found = dict(expected_rules(watched.attachment, ruleset))
+        watched.seen.update(rule for rule, is_there in found.items() if is_there)
+        in_vain = watched.tried - watched.seen
+        missing = [rule for rule, is_there in found.items() if not is_there and rule not in in_vain]
+        if not missing:
+            watched.ruleset = ruleset
+            watched.attempts = 0
+        elif _is_running(watched.instance):
+            self._logger.warning("firewall.podman-rules-lost", container=name, rule=missing[0])
+            repairs = self._firewall.repairs
+            await self._reload(name, watched.attachment.routed)
+            if self._firewall.repairs == repairs:  # else another flush may have undone it
+                watched.tried.update(missing)
+            watched.retry_at = self._clock.now() + RELOAD_BACKOFF.delay_s(watched.attempts)
+            watched.attempts += 1
+
+    async def _reload(self, name: str, routed: Sequence[int]) -> None:
+        code, output = await self._podman.ask("network", "reload", name, timeout_s=RELOAD_TIMEOUT_S)
+        if code:
+            self._logger.error("firewall.not-restored", container=name, why=last_line(code, output))
+        await self._firewall.repair(at_once=True)
+        try:
+            for port in routed:
+                await trio.to_thread.run_sync(_reset_unaccepted, port)
+        except LocalError as error:
+            self._logger.warning("firewall.connections-hang", container=name, why=str(error))
+
+
+def expected_rules(attachment: Attachment, ruleset: Ruleset) -> Iterator[tuple[str, bool]]:
+    """A description of each IPv4 rule that Podman writes for a container, and whether it exists."""
+    nat = ruleset.iptables[4].get("nat", "") + ruleset.nft.get("inet netavark", "")
+    forwarded = re.findall(FORWARDED_PORTS, nat)
+    for protocol, port in attachment.ports:
+        ranges = ((first, last or first) for kind, first, last in forwarded if kind == protocol)
+        is_there = any(int(first) <= port <= int(last) for first, last in ranges)
+        yield f"forwarding of {port}/{protocol}", is_there
+    tables = {"masquerading": nat}
+    if "inet firewalld" in ruleset.nft:
+        tables["firewalld's zone"] = ruleset.nft["inet firewalld"]
+    for purpose, text in tables.items():
+        sources = [ipaddress.IPv4Network(each, strict=False) for each in re.findall(SOURCES, text)]
+        for subnet in (subnet for bridge in attachment.bridges for subnet in bridge.subnets):
+            if isinstance(subnet, ipaddress.IPv4Network):
+                yield f"{purpose} of {subnet}", any(each.subnet_of(subnet) for each in sources)
+
+
+def _is_running(instance: OrderedInstance) -> bool:
+    """Podman writes the rules before the container has a process, and deletes them afterwards."""
+    group = instance.running.source if instance.running is not None else None
+    if instance.stopping.is_set() or not isinstance(group, Path):
+        return False
+    try:
+        return any("populated 1" in x.read_text() for x in group.glob(f"{PAYLOAD}/cgroup.events"))
+    except OSError:  # it has just ended
+        return False
+
+
+def _reset_unaccepted(port: int) -> None:
+    """End the connections that wait at Podman's socket. Those that reach the container have no
+    socket with this port on the host. Blocks. Errors: LocalError."""
+    run("ss", "--kill", "--tcp", "--numeric", "state", "established", f"sport = :{port}")

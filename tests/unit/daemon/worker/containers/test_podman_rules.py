@@ -1,0 +1,65 @@
+"""When the worker lets Podman write its rules again."""
+
+from ipaddress import ip_network
+from types import SimpleNamespace
+
+import pytest
+import trio
+
+from muster.base.netfilter.ruleset import Ruleset
+from muster.base.world import TrioClock
+from muster.worker.containers.podman_rules import PodmanRules
+from muster.worker.firewall_rules import Attachment, Bridge
+from muster_protocol.programs.host_ports import parsed
+
+BRIDGE = Bridge("podman1", (ip_network("10.89.0.0/24"),), has_dns=True)
+SITE = Attachment([BRIDGE], published=parsed(["8081:80"]))
+
+MASQUERADE = "-A POSTROUTING -s 10.89.0.0/24 -j NETAVARK-1D87\n"
+DNAT = "-A NETAVARK-DN-1D87 -p tcp -m tcp --dport 8080:8082 -j DNAT --to-destination 10.89.0.2\n"
+NFT = {"inet netavark": "ip saddr 10.89.0.0/24 jump nv\ntcp dport 8081 dnat ip to 10.89.0.2:80"}
+TRUSTED = "ip saddr 10.89.0.0/24 goto filter_FWD_trusted"
+
+
+def rules(nat="", **nft):
+    return Ruleset(nft, {4: {"nat": nat}})
+
+
+@pytest.mark.parametrize(
+    ("written", "left", "reloads"),
+    [
+        (rules(MASQUERADE + DNAT), rules(MASQUERADE + DNAT), 0),
+        (rules(MASQUERADE + DNAT), rules(), 2),
+        (rules(MASQUERADE + DNAT), rules(MASQUERADE), 2),  # a neighbour has started since
+        (rules(MASQUERADE + DNAT), None, 0),  # muster's own rules are not back
+        (rules(**NFT), rules(), 2),
+        (rules(**NFT, **{"inet firewalld": TRUSTED}), rules(**NFT, **{"inet firewalld": ""}), 2),
+        (rules(), rules(), 1),  # this Podman writes no rules
+    ],
+)
+async def test_each_loss_of_its_rules_reloads_a_container_once(
+    tmp_path, autojump_clock, written, left, reloads
+):
+    (tmp_path / "libpod-payload-1").mkdir()
+    (tmp_path / "libpod-payload-1/cgroup.events").write_text("populated 1\n")
+    instance = SimpleNamespace(running=SimpleNamespace(source=tmp_path), stopping=trio.Event())
+    present = written
+    commands = []
+
+    async def ask(*argv, timeout_s):
+        nonlocal present
+        present = Ruleset(*written)
+        commands.append(argv)
+        return 0, ""
+
+    async def repair(at_once=False):
+        return present
+
+    host = SimpleNamespace(ask=ask, repair=repair, repairs=0, warning=lambda *_, **__: None)
+    watcher = PodmanRules(host, host, clock=TrioClock(), logger=host)
+    with watcher.watching("web", instance, SITE):
+        for _ in range(3):
+            with trio.move_on_after(5):
+                await watcher.run()
+            present = left and Ruleset(*left)
+    assert commands == [("network", "reload", "web")] * reloads
