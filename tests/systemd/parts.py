@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from systemd import btrfs, images, playbook, release, stack_hosts, upgrade
+from systemd import btrfs, firewalls, images, playbook, release, stack_hosts, upgrade
 from systemd.api import api
 from systemd.builds import released_package, wheelhouse
 from systemd.cluster import cluster
@@ -21,7 +21,7 @@ from systemd.page import HOST_NAMES, page
 from systemd.report import Report
 from systemd.restore import restore
 from systemd.stack import stack
-from systemd.trees import SUITE, cache_directory, debian_tree
+from systemd.trees import SUITE, cache_directory, debian_tree, extended_tree
 from systemd.worker import worker
 
 
@@ -37,9 +37,12 @@ class Part(NamedTuple):
     """What the hosts need of Debian."""
     fill_cache: Callable[[], Path] | None = None
     """Runs while there is still a network."""
+    added: Sequence[str] = ()
+    """More packages, which apt installs in a copy of the tree."""
 
     def tree(self) -> Path:
-        return debian_tree(cache_directory(), *self.packages, suite=self.suite)
+        tree = debian_tree(cache_directory(), *self.packages, suite=self.suite)
+        return extended_tree(tree, *self.added) if self.added else tree
 
     def hosts(self, work: Path) -> list[Container]:
         options = images.OPTIONS if "podman" in self.packages else ()
@@ -94,6 +97,18 @@ PARTS: Final = {
     "ansible": Part(playbook.playbook, (2, 3, 4, 5), revisions=2, packages=playbook.PACKAGES),
     "images": Part(images.images, packages=images.PACKAGES),
     "failover": Part(failover, packages=images.PACKAGES),
+    "firewalls12": Part(
+        firewalls.firewalls, (2, 3), packages=release.PACKAGES, added=firewalls.PACKAGES
+    ),
+    "firewalls13": Part(
+        lambda report, hosts: firewalls.with_own_package(report, hosts, wheelhouse("3.13")),
+        numbers=(5, 2, 3),
+        revisions=0,
+        suite="trixie",
+        packages=release.PACKAGES,
+        added=firewalls.PACKAGES,
+        fill_cache=lambda: wheelhouse("3.13"),
+    ),
     "digests": Part(digests, (2, 3, 4, 5), packages=stack_hosts.PACKAGES),
     "stack": Part(stack, packages=stack_hosts.PACKAGES, fill_cache=programs_tree),
     "restore": Part(restore, range(2, 8), packages=stack_hosts.PACKAGES, fill_cache=programs_tree),

@@ -63,7 +63,8 @@ def release(report: Report, machines: Sequence[Container], wheels: Path) -> None
     step("apt-get purge on each", lambda: _purge(hosts))
 
 
-def _build(builder: Container) -> str:
+def make(builder: Container, target: str) -> None:
+    """Build from the working tree, on a host with `PACKAGES` and /srv/wheels."""
     with tempfile.TemporaryDirectory() as directory:
         archive = Path(directory) / "tree.tar"
         pack_working_tree(archive)
@@ -71,7 +72,11 @@ def _build(builder: Container) -> str:
     builder.write("/etc/pip.conf", "[global]\nno-index = true\nfind-links = /srv/wheels\n")
     builder.run(CHECKOUT)
     quick = " ".join(f"{name}={value}" for name, value in QUICK.items())
-    builder.run(f"{quick} make -C /root/muster release KEY={KEY}", timeout_s=BUILD_TIMEOUT_S)
+    builder.run(f"{quick} make -C /root/muster {target}", timeout_s=BUILD_TIMEOUT_S)
+
+
+def _build(builder: Container) -> str:
+    make(builder, f"release KEY={KEY}")
     builder.run(f"systemd-run busybox httpd -f -h {FILES}/apt")
     builder.run(f"cd {FILES} && gpg --verify SHA256SUMS.asc && sha256sum --check SHA256SUMS")
     pip = "/root/muster/.venv/bin/pip"

@@ -24,6 +24,17 @@ ALONE: Final = ("unshare", "--mount", "--pid", "--fork", "--kill-child", "--moun
 """Runs debootstrap in its own namespaces. So its mounts and processes end with it, even if it is
 killed."""
 
+APT_INSTALL: Final = """
+mount -t proc proc /proc
+printf '#!/bin/sh\\nexit 101\\n' >/usr/sbin/policy-rc.d && chmod +x /usr/sbin/policy-rc.d
+export DEBIAN_FRONTEND=noninteractive
+apt-get update -qq
+apt-get install -qq --no-install-recommends -o Dpkg::Options::=--force-unsafe-io "$@"
+apt-get clean
+rm /usr/sbin/policy-rc.d
+"""
+"""Installs packages in a tree without starting their services."""
+
 
 def cache_directory() -> Path:
     """$MUSTER_CACHE, or ~/.cache/muster."""
@@ -49,6 +60,25 @@ def debian_tree(cache: Path, *more: str, suite: str = SUITE) -> Path:
             check=True, capture_output=True, text=True, timeout=BUILD_S,
         )  # fmt: skip
         subprocess.run(["chroot", partial, "apt-get", "clean"], check=True, capture_output=True)
+        partial.rename(tree)
+    finally:
+        shutil.rmtree(partial, ignore_errors=True)
+    return tree
+
+
+def extended_tree(base: Path, *packages: str) -> Path:
+    """A cached copy of a tree in which apt has installed packages. debootstrap cannot install one
+    that depends on a virtual package, as firewalld does. Errors: CalledProcessError."""
+    tree = Path(f"{base}-{hashlib.sha256(' '.join(packages).encode()).hexdigest()[:12]}")
+    if tree.is_dir():
+        return tree
+    partial = Path(f"{tree}.partial-{os.getpid()}")
+    try:
+        subprocess.run(["cp", "--archive", base, partial], check=True)
+        shutil.copy("/etc/hosts", partial / "etc")  # it may name the mirror
+        install = [*ALONE, "chroot", partial, "sh", "-ec", APT_INSTALL, "sh", *packages]
+        subprocess.run(install, check=True, stdout=subprocess.DEVNULL, timeout=BUILD_S)
+        (partial / "etc/hosts").write_text("127.0.0.1 localhost\n")
         partial.rename(tree)
     finally:
         shutil.rmtree(partial, ignore_errors=True)
