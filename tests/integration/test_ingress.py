@@ -19,6 +19,7 @@ from muster import Container, Forbidden, Program, Route, Task, UsageError
 from muster.client.blocking import Client
 from muster.node.commands.local_cluster import wait_for
 from muster_protocol.programs.ingress import IngressReport
+from testkit.chains import write_chain
 from testkit.routed_sites import HTTP_PORT, TIMEOUT_S, WEB_SITE, Sites, self_signed
 
 pytestmark = [
@@ -102,6 +103,17 @@ def test_requests_wait_for_instances_that_start_slowly_and_for_a_member(make_clu
         sites.until_route("shop.test", lambda row: not row.backends)
         replacing.result()
     assert {each["site"] for each in answers.values()} == {"old", "new"}
+
+
+def test_the_later_chain_is_served_and_expires_with_its_intermediate(make_cluster, tmp_path):
+    sites = Sites(make_cluster(1))
+    write_chain(tmp_path / "old", leaf=(-9, 5))
+    _, middle = write_chain(tmp_path / "new", intermediate=(-9, 60))
+    sites.run("shop", 18000)
+    files = (f"--certificate={tmp_path / name}" for name in ("old", "new"))
+    sites.enable("--internal", "*", *files)
+    row = sites.until_route("shop.test", lambda row: row.expires)
+    assert row.expires == middle.not_valid_after_utc.timestamp()
 
 
 def test_a_route_reaches_only_its_site_and_no_write_is_repeated(make_cluster, tmp_path):

@@ -29,7 +29,7 @@ import trio
 from muster.base.world import BootClock
 from muster.client.aio import AsyncClient, connect
 from muster.ingress import accounts, caddy, haproxy, haproxy_log, storage
-from muster.ingress.probes import Probes
+from muster.ingress.probes import Probes, latest_first
 from muster_protocol.control.routes import BackendsResult
 from muster_protocol.errors import LocalError, MusterError, first_of
 from muster_protocol.programs.ingress import ACME_ROOT_FILE, SETTINGS_FILE, Settings
@@ -60,7 +60,7 @@ class Controller:
         self._slots = haproxy.Slots(self._settings.wait_s)
         self._errors = haproxy_log.ErrorLog(self._slots.name_of, _note)
         secrets = os.environ.get("MUSTER_SECRETS")
-        self._certificates = sorted(Path(secrets).iterdir()) if secrets else []
+        self._certificates = latest_first(Path(secrets).iterdir()) if secrets else []
         self._probes = Probes(self._settings, self._storage, self._clock, self._certificates)
         self._has_routes = trio.Event()
         self._is_stopping = False

@@ -211,6 +211,12 @@ class Probes:
         state.connect_at = self._clock.now() + interval_s
 
 
+def latest_first(files: Iterable[Path]) -> list[Path]:
+    """The given chains by their expiry, because Caddy serves the first valid one for a name.
+    Errors: OSError, LocalError."""
+    return sorted(files, key=lambda path: (-_chain_expiry(path)[1], path))
+
+
 def _chain_expiry(path: Path) -> tuple[x509.Certificate, float]:
     """The leaf of a file, and the time at which the first of its certificates expires. Before
     Python 3.13, a handshake reveals only the leaf. Errors: OSError, LocalError."""

@@ -40,6 +40,18 @@ class HostFilter(msgspec.Struct, frozen=True, array_like=True):
     gpus: int = 0
 
 
+class TagUse(msgspec.Struct, frozen=True):
+    """The current declaration of a program that runs an image by its tag."""
+
+    declared_wall: float
+    """Identifies the declaration. Its number would repeat after `muster rm`."""
+    version: int
+    start: bytes
+    """Changes whenever the containers with this image have to start again."""
+    rollback: str
+    """Changes with each rollback to this declaration; "" before the first."""
+
+
 class ImageLookup(msgspec.Struct, frozen=True, array_like=True):
     """A question to the hosts about one image of a program. `digest`: the one that is pinned now.
     `request`: with another value, the hosts look again."""
@@ -51,6 +63,8 @@ class ImageLookup(msgspec.Struct, frozen=True, array_like=True):
     request: str = ""
     hosts: HostFilter | None = None
     """For a declaration that is not stored yet. None: the hosts of the stored program."""
+    use: TagUse | None = None
+    """Such a lookup only describes the declaration to the hosts, and gets no reply."""
 
 
 class HostImage(msgspec.Struct, frozen=True, array_like=True):

@@ -5,8 +5,7 @@ the very image that has failed. Therefore each host notes the image of each decl
 it is only a spare. After a rollback, it *holds* that image: until the next deployment, or until a
 restart finds a further build under the tag.
 
-A host cannot tell a rollback from its orders. The leader describes the declaration in the `request`
-of a lookup, which is an arbitrary text to workers that do not know these rules.
+A host cannot tell a rollback from its orders. The leader describes the declaration in a lookup.
 """
 
 from __future__ import annotations
@@ -18,39 +17,13 @@ from msgspec.structs import replace
 
 from muster_protocol.programs.exchange import digest_of
 from muster_protocol.programs.history import Declaration
-from muster_protocol.programs.images import HostImage, ImageLookup, containers
+from muster_protocol.programs.images import HostImage, TagUse, containers
 from muster_protocol.programs.members import digests_of
 from muster_protocol.programs.records import Program
 from muster_protocol.programs.rollouts import Rollout
 
 NOTED_MAX: Final = 50
 """Declarations for each tag. The history keeps its good one through a long series of failures."""
-
-
-class TagUse(msgspec.Struct, frozen=True):
-    """The current declaration of a program that runs an image by its tag."""
-
-    declared_wall: float
-    """Identifies the declaration. Its number would repeat after `muster rm`."""
-    version: int
-    start: bytes
-    """Changes whenever the containers with this image have to start again."""
-    rollback: str
-    """Changes with each rollback to this declaration; "" before the first."""
-
-    def lookup(self, name: str, image: str) -> ImageLookup:
-        """The lookup that takes this to the hosts."""
-        return ImageLookup(name, image, "tag", request=msgspec.json.encode(self).decode())
-
-
-def use_in(lookup: ImageLookup) -> TagUse | None:
-    """The inverse of `TagUse.lookup`; None for any other lookup."""
-    if lookup.source != "tag":  # a client chooses the request of a pull
-        return None
-    try:
-        return msgspec.json.decode(lookup.request, type=TagUse)
-    except msgspec.DecodeError:
-        return None
 
 
 def use_of(image: str, program: Program, entry: Declaration, rollout: Rollout | None) -> TagUse:

@@ -236,7 +236,11 @@ class Director:
         if not features.DIGESTS.in_cluster(decision.cluster_version):
             return []
         self._images.update(
-            stored, self._survey.open_workers(stored).values(), self.outcome.names, now=now
+            stored,
+            self._survey.open_workers(stored).values(),
+            self.outcome.names,
+            now=now,
+            cluster_version=decision.cluster_version,
         )
         pins = self._images.pins(now=now) if decision.may_assign else {}
         decision.checks |= dict.fromkeys(pins, now)  # all hosts get their time to check the digests

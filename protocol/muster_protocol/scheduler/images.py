@@ -45,6 +45,7 @@ class Images:
         """The lookups that follow from `_programs`."""
         self._uses: list[ImageLookup] = []
         """Those that describe declarations without a digest, and need no reply."""
+        self._sends_uses = False
         self._requested: dict[ImageLookup, float] = {}
         """Those of users' requests, with the time of the last repetition."""
         self._answered: dict[ImageLookup, float] = {}
@@ -58,8 +59,10 @@ class Images:
         names: Mapping[NodeId, str],
         *,
         now: float,
+        cluster_version: int,
     ) -> None:
         """Follow the stored programs, and the workers with an open session."""
+        self._sends_uses = features.LOCAL_IMAGES.in_cluster(cluster_version)
         if stored.programs is not self._programs:
             self._programs = stored.programs
             programs = stored.programs.items()
@@ -84,14 +87,16 @@ class Images:
             if isinstance(found, Done) and found.entry is not None:
                 with contextlib.suppress(RemoteError):  # no rollback could read this entry either
                     entry = DECLARATIONS.decode(found.entry.value)
-                    yield use_of(image, program, entry, stored.rollout(name)).lookup(name, image)
+                    use = use_of(image, program, entry, stored.rollout(name))
+                    yield ImageLookup(name, image, "tag", use=use)
 
     def of(self, worker: ReportedWorker) -> tuple[ImageLookup, ...]:
         """The lookups that this worker makes."""
         if worker.node not in self._hosts or not worker.renew.knows(features.DIGESTS):
             return ()
         host, _ = self._hosts[worker.node]
-        lookups = (*self._standing, *self._uses, *self._requested)
+        uses = self._uses if self._sends_uses and worker.renew.knows(features.LOCAL_IMAGES) else ()
+        lookups = (*self._standing, *uses, *self._requested)
         return tuple(each for each in lookups if self._is_asked(host, each))
 
     def _is_asked(self, host: CandidateHost, lookup: ImageLookup) -> bool:

@@ -29,7 +29,6 @@ from muster.worker.instances import CannotStart, not_allowed
 from muster_protocol.backoff import ExponentialBackoff
 from muster_protocol.programs.exchange import ImagesKnown
 from muster_protocol.programs.images import HostImage, ImageLookup, is_pullable_tag, reference
-from muster_protocol.programs.local_images import use_in
 
 CONFIRM_TIMEOUT_S: Final = 20.0
 """For a registry's reply about an image whose layers are here already."""
@@ -163,7 +162,7 @@ class ImageLookups:
         here = replace(tagged.image, is_moved=has_moved and lookup.digest not in tagged.digests)
         if lookup.source == "tag" and not lookup.digest:
             here = await self.local.of_tag(lookup.program, image, here)
-            return None if use_in(lookup) else here
+            return None if lookup.use else here
         if lookup.source == "digest":
             if not (await self._inspect(reference(image, lookup.digest))).image.id:
                 await self._podman.pull(reference(image, lookup.digest))

@@ -13,8 +13,8 @@ from msgspec.structs import replace
 from muster.base.logs import Logger
 from muster.worker.containers.entry_file import EntryFile
 from muster.worker.instances import CannotStart
-from muster_protocol.programs.images import HostImage, ImageLookup
-from muster_protocol.programs.local_images import TagHistory, TagUse, followed, use_in
+from muster_protocol.programs.images import HostImage, ImageLookup, TagUse
+from muster_protocol.programs.local_images import TagHistory, followed
 from muster_protocol.programs.records import Task
 
 _Key = tuple[str, str]
@@ -37,7 +37,7 @@ class LocalImages:
 
     def follow(self, lookups: Iterable[ImageLookup]) -> None:
         """Learn the current declarations from the leader's lookups."""
-        self._uses = {(each.program, each.image): use for each in lookups if (use := use_in(each))}
+        self._uses = {(each.program, each.image): each.use for each in lookups if each.use}
 
     async def of_tag(self, name: str, image: str, tagged: HostImage) -> HostImage:
         """The image that a program would run here, if its tag names `tagged`. Errors:

@@ -11,7 +11,6 @@ from muster.worker.containers.local_images import LocalImages
 from muster.worker.containers.options import image_of
 from muster.worker.instances import CannotStart
 from muster_protocol.programs.images import HostImage
-from muster_protocol.programs.local_images import use_in
 from muster_protocol.programs.records import Container, Program, Task
 from testkit.program_cluster import ProgramsDaemon
 
@@ -31,7 +30,7 @@ class Site:
         self.reboot()
 
     def look_up(self, _host, lookup):
-        if use_in(lookup) and lookup.image == TAG:
+        if lookup.use and lookup.image == TAG:
             self.newest = lookup
             self.lookups[lookup] = None
 
@@ -58,7 +57,7 @@ class Site:
             self.local.follow([lookup])
             await self.local.of_tag("shop", TAG, await self.inspect(TAG))
         self.lookups.clear()
-        task = await self.local.resolved("shop", use_in(self.newest).version, TASK)
+        task = await self.local.resolved("shop", self.newest.use.version, TASK)
         return self.images[image_of(task.container)].id
 
 
@@ -102,7 +101,7 @@ async def test_a_host_says_that_the_good_image_is_gone(site, was_noted):
 
 async def test_a_version_that_has_started_with_a_later_build_returns_to_that(site):
     site.build("later")
-    await site.local.note_start("shop", use_in(site.newest).version, TAG)
+    await site.local.note_start("shop", site.newest.use.version, TAG)
     site.build("bad")
     await site.deploy("exit", "1", "1", on_failure="rollback")
     assert await site.runs() == "later"
