@@ -74,6 +74,7 @@ _HINTS: Final[Mapping[str, str]] = {
     "worker.images": 'a list of images, such as ["registry.example.org/*"]',
     "worker.data": 'a list of absolute paths, such as ["/srv/wiki"]',
     "worker.addresses": 'a list of addresses with prefix lengths, such as ["192.0.2.100/24"]',
+    "worker.route_sources": 'a list of addresses and networks, such as ["198.51.100.0/24"]',
     "worker.gpus": '["auto"], or at most 64 whole UUIDs as `nvidia-smi -L` prints them',
     "worker.labels": 'at most 16 labels, such as ["disk=ssd"]',
     "fencing.command": 'a list: the program and its arguments, such as ["/usr/local/sbin/off"]',
@@ -586,11 +587,7 @@ def _check_addresses(config: Config, layers: _Layers) -> None:
             f"{node.bind} is not a loopback address, so the cluster needs a secret",
             layers.key_hint,
         )
-    for text in config.worker.addresses:
-        try:
-            parse_interface(text)
-        except UsageError as error:
-            layers.fault("worker.addresses", str(error))
+    _check_worker_addresses(config, layers)
     if node.advertise:
         _check_peer(node.advertise, "node.advertise", node.port, layers)
     for text in cluster.join:
@@ -610,6 +607,19 @@ def _check_indexes(config: Config, layers: _Layers) -> None:
         elif "@" in url.split("/")[2]:  # `muster config` shows the settings
             hint = "put it into ~/.netrc of the programs' users"
             layers.fault("worker.package_indexes", "a URL has a login", hint)
+
+
+def _check_worker_addresses(config: Config, layers: _Layers) -> None:
+    for text in config.worker.addresses:
+        try:
+            parse_interface(text)
+        except UsageError as error:
+            layers.fault("worker.addresses", str(error))
+    for text in config.worker.route_sources:
+        try:
+            ipaddress.ip_network(text)
+        except ValueError as error:
+            layers.fault("worker.route_sources", str(error), _HINTS["worker.route_sources"])
 
 
 def _check_reach(config: Config, layers: _Layers) -> None:

@@ -554,6 +554,12 @@ socket = "worker.sock"
     ]
 
 
+@pytest.mark.parametrize("source", ["web1", "192.0.2.1/24", "192.0.2.1 }"])
+def test_a_route_source_is_an_address_or_a_network(tmp_path: Path, source: str) -> None:
+    (fault,) = faults(tmp_path, f'[worker]\nroute_sources = ["fd00::/8", "10.0.0.1", "{source}"]')
+    assert fault.startswith("m.toml:2: worker.route_sources: ")
+
+
 def test_a_label_has_a_value(tmp_path: Path) -> None:
     config = load(tmp_path, '[worker]\nlabels = ["disk=ssd", "empty=", "a=b"]\n').config
     assert config.worker.labels_by_name == {"disk": "ssd", "empty": "", "a": "b"}
