@@ -1,4 +1,4 @@
-"""Instructions for each put and each call, beside those of another commit.
+"""Instructions of a put and a call, beside another commit.
 
 Run by `make bench NAME=instructions ARGS="--against COMMIT"` (a few minutes). It needs valgrind.
 Time is simulated, so other load on the machine does not change the counts. A put includes the

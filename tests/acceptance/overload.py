@@ -147,6 +147,10 @@ def main():
         LocalCluster(Path(directory), 3, network="127.0.187") as cluster,
     ):
         found = list(violations(cluster, seconds, needed_mib))
+        for node in cluster.nodes if found else ():
+            lines = node.log_path.read_text().splitlines()
+            notable = [line for line in lines if re.search(r"raft\.|lease|(?i:warn|error)", line)]
+            print(f"the log of {node.name}:", *notable[:20], sep="\n    ")
     print("\n".join(found) or "no election, no stopped program, no failed write")
     return 1 if found else 0
 
