@@ -223,3 +223,14 @@ def test_a_routed_container_runs_once_it_is_forwarded_and_survives_a_flush(host)
         subprocess.run([*host.inside, "nft", "flush ruleset"], check=True)
         assert any(leader.until(bool) and answers() for _ in range(20)), host.worker.log.read_text()
         assert "table ip muster" in host.run("nft", "list tables")
+
+
+async def test_a_table_that_iptables_cannot_parse_keeps_no_container_from_starting(reaches):
+    sh("iptables -P FORWARD DROP; iptables -t mangle -P OUTPUT ACCEPT")
+    sh("nft 'add chain ip mangle shaping; add rule ip mangle shaping ip dscp 1 accept'")
+    firewall = new_firewall()
+    firewall.admit([MEMBER])
+    async with firewall.attaching(SITE):
+        assert reaches(MEMBER, ROUTED, timeout_s=10)
+        assert not reaches(OUTSIDER, ROUTED)
+        assert "DNAT" in (await firewall.repair()).iptables[4]["nat"]

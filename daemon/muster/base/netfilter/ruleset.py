@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 import shutil
 import socket
@@ -20,6 +21,12 @@ FAMILIES: Final = {4: "ip", 6: "ip6"}
 TIMEOUT_S: Final = 10.0
 """For each command. It usually takes 10 ms, but may wait for netavark's lock."""
 
+TABLES: Final = ("filter", "mangle", "nat")
+"""The tables of iptables that matter to muster."""
+
+VERSION_PROBLEM: Final = 3
+"""The exit code of iptables-save at a rule that `nft` has written, and that it cannot parse."""
+
 LEGACY_TABLES: Final = Path("/proc/net/ip_tables_names")
 
 # From linux/netlink.h and linux/netfilter/nf_tables.h.
@@ -29,6 +36,10 @@ NFT_MSG_NEWGEN: Final = 0x0A0F
 NFT_MSG_GETGEN: Final = 0x0A10
 REQUEST: Final = struct.Struct("=IHH12x")
 REPLY: Final = struct.Struct("=4xH18x4s")
+
+
+class _Unsupported(LocalError):
+    """A command has ended with `VERSION_PROBLEM`."""
 
 
 class Ruleset(NamedTuple):
@@ -48,9 +59,16 @@ def read_ruleset(versions: Iterable[int]) -> Ruleset:
 
 
 def read_iptables(version: int) -> dict[str, str]:
-    """The text of each table; none if iptables is not installed. Blocks. Errors: LocalError."""
+    """The text of each table that iptables can parse; none if it is not installed. Blocks.
+    Errors: LocalError."""
     command = f"{IPTABLES[version]}-save"
-    listing = run(command) if shutil.which(command) else ""
+    try:
+        listing = run(command) if shutil.which(command) else ""
+    except _Unsupported:
+        listing = ""
+        for table in TABLES:
+            with contextlib.suppress(_Unsupported):  # it is the administrator's nftables table
+                listing += run(command, "--table", table)
     return dict(re.findall(r"^\*(\w+)\n(.*?)^COMMIT", listing, re.MULTILINE | re.DOTALL))
 
 
@@ -78,5 +96,6 @@ def run(*argv: str, text: str = "") -> str:
         raise LocalError(f"{argv[0]} fails: {error}") from error
     if done.returncode:
         first_line = done.stderr.strip().partition("\n")[0]
-        raise LocalError(f"{argv[0]} fails: {first_line}")
+        kind = _Unsupported if done.returncode == VERSION_PROBLEM else LocalError
+        raise kind(f"{argv[0]} fails: {first_line}")
     return done.stdout
