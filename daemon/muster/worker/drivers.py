@@ -120,7 +120,8 @@ class Drivers(msgspec.Struct, eq=False, kw_only=True):
         """Why this host cannot run a container, give a group its network, or serve their routes."""
         reason = await self.containers.why_not(task, self.section())
         address = self.containers.host_address
-        return reason or Plain(await self.attachments.why_no_route(task, address))
+        here = self.is_running(ingress.NAME)
+        return reason or Plain(await self.attachments.why_no_route(task, address, has_ingress=here))
 
     async def why_unprepared(self, check: CheckProgram) -> Reason:
         """Why this host lacks the blobs or the packages of a task. The lock may be a blob."""

@@ -33,7 +33,7 @@ def _servers(program: Program) -> list[int]:
     checks = {at: check.target for at in on_host if (check := members[at].health) and check.target}
     checked = set(map(_port_of, checks.values()))
     has_unchecked_port = any(port.outside[0] not in checked for port in parsed(announced))
-    is_unknown = has_unchecked_port or (program.task.address and not checks)
+    is_unknown = has_unchecked_port or (program.task.address and not announced)
     return servers + (on_host if is_unknown else list(checks))
 
 

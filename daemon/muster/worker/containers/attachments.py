@@ -44,9 +44,10 @@ class Attachments:
         self._default: Bridge | None = None
         """Cached, so that a failover does not wait for one more command of Podman."""
 
-    async def why_no_route(self, task: Task, host_address: str) -> str:
+    async def why_no_route(self, task: Task, host_address: str, *, has_ingress: bool) -> str:
         """Why other hosts could not reach the routed ports of a container, or of a group with a
-        network; "" if nothing is known to prevent that."""
+        network; "" if nothing is known to prevent that. `has_ingress`: the ingress runs here, so
+        its connections pass no forward chain."""
         is_ipv6 = ":" in host_address
         if task.container is None:  # each member is checked too, but knows nothing of this network
             has_route = any(each.container and each.container.routed for each in task.members)
@@ -60,7 +61,9 @@ class Attachments:
         if is_ipv6 and not any(6 in bridge.versions for bridge in bridges):
             return NO_IPV6
         has_usual_names = all(bridge.name.startswith(PODMAN_BRIDGES) for bridge in bridges)
-        obstacle = await self._firewall.obstacle(host_address) if has_usual_names else None
+        if has_ingress or not has_usual_names:
+            return ""
+        obstacle = await self._firewall.obstacle(host_address)
         return f"{obstacle.what}: {obstacle.fix}" if obstacle else ""
 
     @contextlib.asynccontextmanager

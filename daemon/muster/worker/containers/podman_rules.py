@@ -33,6 +33,9 @@ RELOAD_TIMEOUT_S: Final = 60.0
 
 RELOAD_BACKOFF: Final = ExponentialBackoff(POLL_INTERVAL_S, 60.0)
 
+RELOADS_MAX: Final = 5
+"""If Podman reports success after so many attempts, the rule is there, but cannot be listed."""
+
 FORWARDED_PORTS: Final = r"(tcp|udp|sctp) (?:--)?dport (\d+)(?:[:-](\d+))? (?:-j DNAT|dnat) "
 SOURCES: Final = r"(?:-A POSTROUTING -s|ip saddr) (\d+\.\d+\.\d+\.\d+(?:/\d+)?) "
 """Both match the syntax of iptables and that of nftables."""
@@ -101,13 +104,15 @@ class PodmanRules:
         elif _is_running(watched.instance):
             self._logger.warning("firewall.podman-rules-lost", container=name, rule=missing[0])
             repairs = self._firewall.repairs
-            await self._reload(name, watched.attachment.routed)
+            has_succeeded = await self._reload(name, watched.attachment.routed)
             if self._firewall.repairs == repairs:  # else another flush may have undone it
                 watched.tried.update(missing)
+                if has_succeeded and watched.attempts >= RELOADS_MAX:
+                    watched.seen.difference_update(missing)
             watched.retry_at = self._clock.now() + RELOAD_BACKOFF.delay_s(watched.attempts)
             watched.attempts += 1
 
-    async def _reload(self, name: str, routed: Sequence[int]) -> None:
+    async def _reload(self, name: str, routed: Sequence[int]) -> bool:
         code, output = await self._podman.ask("network", "reload", name, timeout_s=RELOAD_TIMEOUT_S)
         if code:
             self._logger.error("firewall.not-restored", container=name, why=last_line(code, output))
@@ -117,6 +122,7 @@ class PodmanRules:
                 await trio.to_thread.run_sync(_reset_unaccepted, port)
         except LocalError as error:
             self._logger.warning("firewall.connections-hang", container=name, why=str(error))
+        return code == 0
 
 
 def expected_rules(attachment: Attachment, ruleset: Ruleset) -> Iterator[tuple[str, bool]]:

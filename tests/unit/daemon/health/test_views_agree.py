@@ -168,6 +168,13 @@ def test_dns_prefers_a_whole_group_to_one_that_lacks_a_member():
     assert names["wiki"].nodes == (NODE,)
 
 
+def test_dns_keeps_a_group_that_lacks_only_a_side_member():
+    task = Task(members=(APP, Task(name="mailer", command=("x",), restarts_alone=True)))
+    whole = instance_of(report(app="running", mailer="running"))
+    other = instance_of(report(app="running", mailer="waiting"), "2" * 32)
+    assert len(named_programs({"wiki": Program(task=task)}, [other, whole])["wiki"].nodes) == 2
+
+
 @pytest.mark.parametrize(
     ("program", "kind"),
     [

@@ -37,7 +37,8 @@ def test_side_members_restart_alone_and_follow_the_last_server(members, fields, 
     assert side_members(Program(task=Task(members=named), **fields)) == tuple(side)
 
 
-@pytest.mark.parametrize(("first", "side"), [(COMMAND, ()), (LISTENS, ("b",))])
-def test_any_member_may_serve_a_floating_address_unless_a_check_shows_which(first, side):
-    members = replace(first, name="a"), replace(COMMAND, name="b")
-    assert side_members(Program(task=Task(members=members, address="192.0.2.9/24"))) == side
+@pytest.mark.parametrize(("fields", "side"), [({}, ()), (PORT, ("b",))])
+def test_any_member_may_serve_a_floating_address_unless_a_checked_port_shows_which(fields, side):
+    members = replace(LISTENS, name="a"), replace(COMMAND, name="b")
+    task = Task(members=members, address="192.0.2.9/24")
+    assert side_members(Program(task=task, **fields)) == side

@@ -1,16 +1,20 @@
-"""When the worker lets Podman write its rules again."""
+"""When the worker lets Podman write its rules again, and when the rules refuse a container."""
 
 from ipaddress import ip_network
 from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import trio
 
+from muster.base.netfilter.obstacles import Obstacle
 from muster.base.netfilter.ruleset import Ruleset
 from muster.base.world import TrioClock
-from muster.worker.containers.podman_rules import PodmanRules
+from muster.worker.containers.attachments import Attachments
+from muster.worker.containers.podman_rules import RELOADS_MAX, PodmanRules
 from muster.worker.firewall_rules import Attachment, Bridge
 from muster_protocol.programs.host_ports import parsed
+from muster_protocol.programs.records import Container, Task
 
 BRIDGE = Bridge("podman1", (ip_network("10.89.0.0/24"),), has_dns=True)
 SITE = Attachment([BRIDGE], published=parsed(["8081:80"]))
@@ -63,3 +67,27 @@ async def test_each_loss_of_its_rules_reloads_a_container_once(
                 await watcher.run()
             present = left and Ruleset(*left)
     assert commands == [("network", "reload", "web")] * reloads
+
+
+async def test_reloads_end_if_the_rules_can_no_longer_be_listed(tmp_path, autojump_clock):
+    (tmp_path / "libpod-payload-1").mkdir()
+    (tmp_path / "libpod-payload-1/cgroup.events").write_text("populated 1\n")
+    instance = SimpleNamespace(running=SimpleNamespace(source=tmp_path), stopping=trio.Event())
+    host = Mock(ask=AsyncMock(return_value=(0, "")), repair=AsyncMock(), repairs=0)
+    watcher = PodmanRules(host, host, clock=TrioClock(), logger=host)
+    with watcher.watching("web", instance, SITE):
+        for listed, for_s in ((rules(MASQUERADE + DNAT), 5), (rules(), 300)):
+            host.repair.return_value = listed
+            with trio.move_on_after(for_s):
+                await watcher.run()
+    assert host.ask.await_count == RELOADS_MAX + 1
+
+
+@pytest.mark.parametrize(("has_ingress", "reason"), [(False, "it drops: open it"), (True, "")])
+async def test_a_dropping_forward_chain_is_no_obstacle_beside_the_ingress(has_ingress, reason):
+    network = "driver=bridge internal=false dns=false bridge=podman0 10.88.0.0/16;"
+    host = Mock(ask=AsyncMock(return_value=(0, network)))
+    host.obstacle = AsyncMock(return_value=Obstacle("it drops", "open it"))
+    task = Task(container=Container(image="x", routed=((80, 20_000),)))
+    attachments = Attachments(host, host, host, host)
+    assert await attachments.why_no_route(task, "192.0.2.1", has_ingress=has_ingress) == reason
