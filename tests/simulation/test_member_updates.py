@@ -11,11 +11,14 @@ import pytest
 from muster_protocol.base import features
 from muster_protocol.programs import exchange
 from muster_protocol.programs.exchange import Described, HealthChecked, MemberPhase, MemberState
+from muster_protocol.programs.reasons import Code
+from muster_protocol.programs.wording import say
 from muster_simulator.machines.volumes import VolumeHosts
 from testkit import deployments
 
 NAMES = ("db", "app", "proxy")
 ROLLBACK = 'on-failure = "rollback"\n'
+MAILER = '[[web.members]]\nname = "mailer"\ncommand = "x hangs"\nrestart = "alone"\n'
 VOLUME = 'data = "/srv/web"\n'
 
 
@@ -177,8 +180,7 @@ def test_an_earlier_cluster_version_restarts_the_whole_group(monkeypatch, tmp_pa
 def test_a_side_member_fails_a_trial_but_holds_up_no_drain(monkeypatch, tmp_path):
     stack = Stack(monkeypatch, tmp_path)
     stack.hosts.registry.version = features.MEMBERS.cluster_version
-    mailer = '[[web.members]]\nname = "mailer"\ncommand = "x hangs"\nrestart = "alone"\n'
-    stack.file.write_text(stack.file.read_text() + mailer)
+    stack.file.write_text(stack.file.read_text() + MAILER)
     assert stack.muster("apply", "--yes", str(stack.file)).code == 1
     before = stack.hosts.order
     assert before.digests.side == (), "not all daemons know the field yet"
@@ -187,3 +189,21 @@ def test_a_side_member_fails_a_trial_but_holds_up_no_drain(monkeypatch, tmp_path
     assert stack.muster("drain", row["copies"][0]["node"]).code == 0
     assert stack.hosts.order.epoch > before.epoch
     assert stack.hosts.order.digests.side == ("mailer",)
+
+
+@pytest.mark.slow
+def test_a_looping_side_member_fails_a_trial_in_a_minute_without_a_good_version(
+    monkeypatch, tmp_path
+):
+    def run_process(hosts, host, machine, process, run):
+        start(hosts, host, machine, process, run)
+        looping = HealthChecked(run.epoch, say(Code.MEMBER_RESTARTS, ending="ended"), True)
+        hosts.heap.at(0.03, hosts._deliver, host, machine, looping)
+
+    stack = Stack(monkeypatch, tmp_path)
+    stack.muster("rm", "web")
+    stack.run(5.0)
+    start = GroupHosts._run_process
+    monkeypatch.setattr(GroupHosts, "_run_process", run_process)
+    stack.file.write_text(stack.file.read_text().replace('healthy-within = "15s"', "") + MAILER)
+    assert "not healthy within 60 s" in stack.muster("apply", "--yes", str(stack.file)).stderr

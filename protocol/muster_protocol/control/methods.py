@@ -203,9 +203,10 @@ class StatusResult(Result, frozen=True, kw_only=True):
 
     @property
     def failing(self) -> list[str]:
-        """The programs with an error."""
+        """The programs with an error, or with a route that has one."""
         keys = (problem.key for problem in self.problems if problem.severity is Severity.ERROR)
-        return [key.removeprefix("program:") for key in keys if key.startswith("program:")]
+        names = (key.partition(":")[2] for key in keys if key.startswith(("program:", "route:")))
+        return list(dict.fromkeys(names))
 
     @property
     def word(self) -> str:

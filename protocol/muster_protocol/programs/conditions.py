@@ -12,7 +12,16 @@ from typing import TYPE_CHECKING, Any, Self
 
 import msgspec
 
-from muster_protocol.programs.reasons import LOADS, Cause, Code, Plain, Reason, cause_of, code_of
+from muster_protocol.programs.reasons import (
+    LOADS,
+    Cause,
+    Code,
+    Plain,
+    Reason,
+    cause_of,
+    code_of,
+    with_text,
+)
 from muster_protocol.programs.released_reasons import received
 from muster_protocol.programs.wording import say
 from muster_protocol.programs.workloads import is_agent, is_group
@@ -161,4 +170,7 @@ def health_note(program: Program | None, state: InstanceState) -> Reason:
     if has_check and state.phase == "starting":
         return say(Code.AWAITS_HEALTH, detail=state.problem)
     is_of_check = program.task.health and code_of(problem) is Code.OTHER
-    return say(Code.UNHEALTHY, detail=state.problem) if is_of_check else problem
+    if not is_of_check:
+        return problem
+    note = say(Code.UNHEALTHY, detail=state.problem)
+    return note if state.phase == "running" else with_text(note, state.problem)

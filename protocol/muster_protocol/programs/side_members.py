@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from urllib.parse import urlsplit
 
+from muster_protocol.programs.conditions import member_condition, serves
+from muster_protocol.programs.exchange import InstanceState, MemberPhase
 from muster_protocol.programs.host_ports import announced_ports, parsed, published_ports
 from muster_protocol.programs.records import Program
 
@@ -17,6 +19,13 @@ def side_members(program: Program) -> tuple[str, ...]:
     members = list(zip(program.task.member_names, program.task.members, strict=True))
     later = members[max(_servers(program), default=0) + 1 :]
     return tuple(name for name, task in later if task.restarts_alone)
+
+
+def lacks_server(program: Program, state: InstanceState) -> bool:
+    """Whether a member that is no side member should serve, and does not."""
+    side = side_members(program)
+    needed = (m for m in state.members if m.name not in side and m.phase is not MemberPhase.DONE)
+    return not all(serves(member_condition(each)) for each in needed)
 
 
 def _servers(program: Program) -> list[int]:

@@ -26,10 +26,9 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from muster_protocol.base.wire.membership import PRESENT, MemberState
-from muster_protocol.programs.conditions import is_partial, member_condition, serves
-from muster_protocol.programs.exchange import MemberPhase
+from muster_protocol.programs.conditions import is_partial, serves
 from muster_protocol.programs.records import Program
-from muster_protocol.programs.side_members import side_members
+from muster_protocol.programs.side_members import lacks_server
 from muster_protocol.scheduler.overview import InstanceView, NamedProgram
 from muster_protocol.types import Address, NodeId
 
@@ -64,8 +63,9 @@ def named_programs(
     judged = [(each, each.condition(programs.get(each.name))) for each in instances]
     served = {instance.name for instance, condition in judged if serves(condition)}
     for instance, condition in judged:
+        program = programs.get(instance.name)
         is_spare = is_partial(condition) and instance.name in served
-        if is_spare and _lacks_server(programs.get(instance.name), instance):
+        if is_spare and program and instance.state and lacks_server(program, instance.state):
             continue  # clients may want the very member that is down
         is_unreported = instance.state is None and instance.allocation.session in unheard
         is_presumed = is_unreported and instance.epoch not in doubtful
@@ -82,13 +82,6 @@ def named_programs(
         )
         for name, program in sorted(programs.items())
     }
-
-
-def _lacks_server(program: Program | None, instance: InstanceView) -> bool:
-    side = side_members(program) if program is not None else ()
-    members = instance.state.members if instance.state is not None else ()
-    needed = (m for m in members if m.name not in side and m.phase is not MemberPhase.DONE)
-    return not all(serves(member_condition(each)) for each in needed)
 
 
 def _newest_epochs(instances: Sequence[InstanceView], names: Collection[str]) -> list[int]:

@@ -48,6 +48,7 @@ from muster_protocol.programs.records import (
     record_bytes,
 )
 from muster_protocol.programs.rollouts import UP_S, Failure, Rollout, Verdict
+from muster_protocol.programs.side_members import lacks_server
 from muster_protocol.programs.wording import say
 from muster_protocol.scheduler.changes import ClusterSignal, PlannedChange
 from muster_protocol.scheduler.decision import Decision
@@ -345,8 +346,10 @@ class _Trial:
         state = self.decision.state(instance)
         deadline_s = rollouts.deadline_s(self.program)
         is_looping = state is not None and code_of(state.problem_reason) is Code.MEMBER_RESTARTS
-        if is_looping and self.rollout.good is not None and not self.program.healthy_within_s:
-            # It may wait for a slow member. With a good version, none has to create its data first.
+        # It may wait for a slow member that creates its data. That is over if there is a good
+        # version, or if only side members are missing.
+        is_settled = self.rollout.good is not None or self._lacks_only_side_members(state)
+        if is_looping and is_settled and not self.program.healthy_within_s:
             deadline_s = START_GRACE_S
         is_started = self.decision.allocation(instance).version == self.program.version
         if state is None or not is_started or state.age_s - state.updated_s <= deadline_s:
@@ -363,6 +366,9 @@ class _Trial:
         if code_of(state.problem_reason) in LOADS:
             return Tagged(Cause(Code.LOAD_FAILED.value), f"{reason}: {state.problem}")
         return prefixed(reason, state.problem_reason) if state.problem else Plain(reason)
+
+    def _lacks_only_side_members(self, state: InstanceState | None) -> bool:
+        return state is not None and bool(state.members) and not lacks_server(self.program, state)
 
     def _why_refused(self, instance: InstanceKey) -> Reason:
         """Why the version itself is refused: by the host that runs the instance, or by all. Hosts

@@ -172,12 +172,14 @@ def _in_nftables(
 ) -> Obstacle | None:
     family = FAMILIES[sources[0].version]
     rules = [each["rule"] for each in objects if "rule" in each]
+    tables = (each["table"] for each in objects if "table" in each)
+    dormant = [f"{t['family']} {t['name']}" for t in tables if "dormant" in (t.get("flags") or ())]
     for chain in (each["chain"] for each in objects if "chain" in each):
         table = f"{chain['family']} {chain['table']}"
         name = chain["name"]
         if chain.get("hook") != "forward" or chain["family"] not in (family, "inet"):
             continue
-        if has_iptables and (table, name) == (f"{family} filter", "FORWARD"):
+        if table in dormant or (has_iptables and (table, name) == (f"{family} filter", "FORWARD")):
             continue
         own = [rule for rule in rules if f"{rule['family']} {rule['table']}" == table]
         by_default = chain.get("policy") != "drop"

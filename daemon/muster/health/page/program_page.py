@@ -162,11 +162,11 @@ def _members(row: ProgramRow) -> Html:
 
 
 def _member(member: MemberRow, declared: Container | None, host: str) -> list[str]:
-    is_impaired = isinstance(member.judged, Impaired)
+    state = "impaired" if isinstance(member.judged, Impaired) else member.state
     return [
         member.name,
         host,
-        member.state and state_cell(member.state, member.problem, is_impaired=is_impaired),
+        state and state_cell(state, member.problem),
         member.image or _image(declared),
         ", ".join(declared.publish) if declared is not None else "",
         member.state and str(member.restarts),

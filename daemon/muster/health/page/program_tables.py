@@ -108,8 +108,8 @@ def kind_of(row: ProgramRow) -> str:
             return "job" if row.program.task.once or row.program.has_schedule else "service"
 
 
-def state_cell(state: str, note: str = "", *, is_impaired: bool = False) -> Html:
-    return join(marked("warn" if is_impaired else TONES.get(state, "warn"), state), dim(note))
+def state_cell(state: str, note: str = "") -> Html:
+    return join(marked(TONES.get(state, "warn"), state), dim(note))
 
 
 def instance_state(row: ProgramRow, instance: InstanceRow) -> Html:
@@ -120,4 +120,4 @@ def instance_state(row: ProgramRow, instance: InstanceRow) -> Html:
     if instance.state == "scheduled" and isinstance(condition, Down) and condition.has_failed:
         return join(marked("bad", "last run failed"), dim(note))
     is_impaired = instance.state == "running" and not serves(condition)
-    return state_cell(instance.state, note, is_impaired=is_impaired)
+    return state_cell(condition.kind if is_impaired else instance.state, note)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from muster.control.cli import render
 from muster.control.cli.context import Command, Exit
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
         MoveResult,
         MovesResult,
         ProgramRow,
+        ProgramsResult,
     )
 
 # --- muster move ----------------------------------------------------------------------------------
@@ -34,6 +35,9 @@ muster move web --to n2               # it stops on its host, and starts on n2
 muster move mail --to n2              # a stopped program with a volume: it starts there next
 muster move web --instance 1 --to n2  # one of several instances; muster ps shows them
 """
+
+FIRST_SNAPSHOT_TIMEOUT_S: Final = 60.0
+"""Twice the default interval of snapshots."""
 
 
 def _move_arguments(parser: Parser) -> None:
@@ -264,9 +268,27 @@ def _undrain_arguments(parser: Parser) -> None:
     parser.add_argument("node", metavar="NODE", help="name or id of a member")
 
 
+def _without_replica(context: Context, host: str, listed: ProgramsResult) -> list[str]:
+    """The programs whose data only this host has. One that has just started gets time for its first
+    snapshot: when hosts are drained in turn, it has come from the previous one."""
+    from muster.scheduler.commands import waiting
+    from muster.scheduler.commands.volume_status import current_replicas, data_of
+
+    began = waiting.now()
+    ages_s = {row.name: each.age_s or 0.0 for row, each in waiting.instances_of(listed, host)}
+    while True:
+        here = (row for row in data_of(context, listed) if row.node == host and not row.kept_on)
+        bound = [
+            x for x in here if not (current_replicas(x) or (x.is_over_limit and x.rules.copies))
+        ]
+        moved = [ages_s.get(x.name, 0.0) for x in bound if x.rules.copies and len(x.hosts) > 1]
+        if not moved or min(moved) + waiting.now() - began >= FIRST_SNAPSHOT_TIMEOUT_S:
+            return [row.name for row in bound]
+        waiting.sleep(listed)
+
+
 def _drain(args: argparse.Namespace, context: Context) -> int:
     from muster.scheduler.commands.drained_blobs import until_blobs_copied
-    from muster.scheduler.commands.volume_status import current_replicas, data_of
 
     context.require("hosts.drain")
     host = context.client.info(args.node).member.name
@@ -280,12 +302,7 @@ def _drain(args: argparse.Namespace, context: Context) -> int:
         may_ask = context.may_prompt and not args.yes  # scripts go on, as they always did
         if may_ask and not context.is_confirmed(f"Drain {host} all the same?"):
             return Exit.FAILED
-    bound = [
-        row.name
-        for row in data_of(context, listed)
-        if row.node == host
-        and not (row.kept_on or current_replicas(row) or (row.is_over_limit and row.rules.copies))
-    ]
+    bound = _without_replica(context, host, listed)
     if bound:
         context.terminal.note(f"no other host has the data of {', '.join(bound)}")
         if not args.yes and not context.is_confirmed(f"Stop {', '.join(bound)}?"):

@@ -52,7 +52,8 @@ async def pulled(
     Errors: UsageError, Refused."""
     tags = list(filter(images.is_pullable_tag, images.containers(wanted.task)))
     if not tags:
-        raise UsageError("--pull has no effect: the program has no tag of a registry")
+        reason = "--pull has no effect: the program has no tag of a registry"
+        raise UsageError(f"{reason}; muster restart takes a new local build")
     if not features.DIGESTS.in_cluster(node.cluster_version()):
         reason = features.DIGESTS.refusal(node.cluster_version(), "--pull")
         raise Refused("unsupported", f"{reason}: see muster upgrade")

@@ -257,6 +257,22 @@ def test_a_file_with_two_numbers_of_replicas_is_refused(at: Muster, tmp_path: Pa
 # --- other commands -------------------------------------------------------------------------------
 
 
+def test_drain_waits_for_the_first_snapshot_after_a_move(
+    at: Muster, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def replicate(_result: object) -> None:
+        daemon.answers("programs.data", wiki(host("n1", 7, LIVE), host("n2", 7, 1)))
+        answer_run(daemon, replace(UP, node="n2"))
+
+    monkeypatch.setattr("muster.scheduler.commands.waiting.sleep", replicate)
+    answer_run(daemon, replace(UP, age_s=3.0))
+    daemon.answers("info", InfoResult(member=a_member(1, name="n1")))
+    daemon.answers("programs.data", wiki(host("n1", 7, LIVE), host("n2", 6, LIVE)))
+    daemon.answers("hosts.drain", DoneResult(message=""))
+    assert at("drain", "n1", "--yes").code == 0
+    assert daemon.params("programs.stop") == []
+
+
 def test_drain_asks_before_it_stops_what_has_its_data_there_only(
     at: Muster, daemon: FakeDaemon
 ) -> None:
