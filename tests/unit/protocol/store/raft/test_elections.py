@@ -134,11 +134,11 @@ def test_a_new_role_ends_the_handover() -> None:
 def test_a_disk_that_takes_nothing_while_something_waits_is_stuck() -> None:
     log = log_of(0, 1)
     handover = a_handover(log)
-    assert not handover.check_disk(NOW + 10.0), "nothing waits"
+    assert not handover.check_disk(NOW + 10.0, lambda _: False), "nothing waits"
     log.lsn += 1
-    assert not handover.check_disk(NOW + 10.0 + DISK_STUCK_TIMEOUT_S / 2)
+    assert not handover.check_disk(NOW + 10.0 + DISK_STUCK_TIMEOUT_S / 2, lambda _: False)
     assert not handover.is_wanted
-    assert handover.check_disk(NOW + 10.0 + DISK_STUCK_TIMEOUT_S)
+    assert handover.check_disk(NOW + 10.0 + DISK_STUCK_TIMEOUT_S, lambda _: False)
     assert handover.is_wanted
 
 
@@ -146,15 +146,15 @@ def test_a_stuck_disk_is_reported_once_and_the_handover_renewed() -> None:
     log = log_of(0, 1)
     handover = a_handover(log)
     log.lsn += 1
-    assert handover.check_disk(NOW + DISK_STUCK_TIMEOUT_S)
+    assert handover.check_disk(NOW + DISK_STUCK_TIMEOUT_S, lambda _: False)
     assert asked_to_campaign(handover) == [A]
     later = NOW + DISK_STUCK_TIMEOUT_S + HANDOVER_TIMEOUT_S
     handover.expire(later)
-    assert not handover.check_disk(later)
+    assert not handover.check_disk(later, lambda _: False)
     assert asked_to_campaign(handover) == [A]
     log.durable_lsn = log.lsn
     handover.expire(later + HANDOVER_TIMEOUT_S)
-    assert not handover.check_disk(later + HANDOVER_TIMEOUT_S)
+    assert not handover.check_disk(later + HANDOVER_TIMEOUT_S, lambda _: False)
     assert not handover.is_wanted
 
 
@@ -164,4 +164,4 @@ def test_a_slow_disk_is_not_stuck() -> None:
     for second in range(10):
         log.lsn += 2
         log.durable_lsn += 1
-        assert not handover.check_disk(NOW + second * DISK_STUCK_TIMEOUT_S)
+        assert not handover.check_disk(NOW + second * DISK_STUCK_TIMEOUT_S, lambda _: False)
