@@ -78,7 +78,8 @@ def result(output):
 @pytest.mark.parametrize("name", LAYOUTS)
 def test_a_host_prints_what_uv_run_prints(host, create, name):
     layout = LAYOUTS[name]
-    expected = shell(f"uv run {layout.command}", create(layout, "local"))
+    # uv keeps the environment of a script by its path, and pytest uses tmp_path again.
+    expected = shell(f"uv run {layout.command}", create(layout, f"local-{name}"))
     run = ("run", "--deps", "--once", "--name", name, "--project", str(create(layout, "sent")))
     output = muster(host, *run, "--", layout.command)
     assert result(output) == result(expected)
