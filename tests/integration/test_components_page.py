@@ -21,7 +21,14 @@ pytestmark = pytest.mark.integration
 
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs/internals/add-a-component.md").read_text(encoding="utf-8")
-SOURCE = ("tests/testkit", "daemon", "protocol", "tests/conftest.py", "pyproject.toml")
+SOURCE = (
+    "tests/testkit",
+    "tests/checks",
+    "daemon",
+    "protocol",
+    "tests/conftest.py",
+    "pyproject.toml",
+)
 UNTIL_CTRL_C = ("exec muster dev ", "exec muster signals tail ")
 OUTPUT_TIMEOUT_S = 120.0
 """How long a command may take to print what is shown, on a busy machine."""

@@ -221,7 +221,7 @@ def test_a_stop_while_podman_connects_a_container_leaves_nothing_behind(
     task = Task(members=(app,), has_network=True)
     leader = host.start()
     leader.order(RunInstance("shop", "0", 7, 1, task))
-    leader.state(7, Phase.STARTING)
+    leader.until(lambda renew: renew.states)  # it counts as running only with its network
     wait_for((host.directory / "connecting").exists, WAIT_TIMEOUT_S, "netavark has done its work")
     leader.order(StopInstance("shop", "0", 7))
     assert leader.state(7, Phase.ENDED).age_s < 9, "a signal was lost"
