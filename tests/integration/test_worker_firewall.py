@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from integration.test_containers import IMAGE
 from integration.test_stack_neighbours import CLIENTS, HOST, SERVE, WGET, hide_nft, start_in_lan
-from integration.test_stacks import host, member, scope  # noqa: F401
+from integration.test_stacks import host, member, scope  # noqa: F401 (fixtures)
 from muster.base.config.schema import WorkerSection
 from muster.base.logs import make_logger
 from muster.base.netfilter.ruleset import generation

@@ -72,6 +72,6 @@ def _exceed_in_exec(guest: Guest, peer: Container) -> None:
 
 
 def _check_status(peer: Container) -> None:
-    time.sleep(2 * READ_INTERVAL_S)
+    time.sleep(2 * READ_INTERVAL_S)  # a false alarm would have come by then
     status = peer.run("muster status || true")
     expect("leader" in status and "ran out of memory" not in status, status)

@@ -175,7 +175,7 @@ def _refuse(back: Container) -> None:
     back.write("/root/sites.toml", SITES)
     back.run("muster apply /root/sites.toml --yes", code=1)
     for name in ("shop", "wiki"):
-        says = lambda name=name: "inet filter forward" in back.run(f"muster explain {name}")  # noqa: E731
+        says = lambda name=name: "inet filter forward" in back.run(f"muster explain {name}")  # noqa: E731 (binds the loop variable)
         back.until(says, READY_S, f"muster explain {name} does not name the chain")
     expect(not back.run("podman ps --quiet"), "a container runs")
 
@@ -224,7 +224,7 @@ def _check_reach(front: Container, back: Container) -> None:
         ("wiki-0-web", "nslookup -type=a web."),
     ):
         inside = f"podman exec muster-{name} busybox timeout 3 busybox {command} && echo works"
-        works = lambda inside=inside: back.run(inside, code=None).endswith("works\n")  # noqa: E731
+        works = lambda inside=inside: back.run(inside, code=None).endswith("works\n")  # noqa: E731 (binds the loop variable)
         back.until(works, READY_S, f"in {name}, {command} fails")
     expect(all(_visit(front, name) for name in NAMES), "a site does not answer")
     expect(_get((back.address, PUBLISHED)), "the published port does not answer")

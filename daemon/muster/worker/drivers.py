@@ -143,7 +143,7 @@ class WorkloadDriver(abc.ABC, Generic[W_co]):
         return "", False
 
     async def why_not(self, check: CheckProgram) -> Reason:
-        """What this host lacks for it. By default, that may be blobs, packages or commands."""
+        """Check that this host has its blobs, packages and commands."""
         task = check.task
         reason = await self.host.why_unprepared(check)
         users = self.host.section().users

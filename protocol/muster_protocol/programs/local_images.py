@@ -42,7 +42,7 @@ def use_of(image: str, program: Program, entry: Declaration, rollout: Rollout | 
 
 
 class TagHistory(msgspec.Struct, frozen=True):
-    """What one host knows of one tag of one program."""
+    """One host's record of the images that a program's tag has named."""
 
     use: TagUse
     images: tuple[tuple[float, str], ...] = ()

@@ -1,4 +1,4 @@
-"""What a decision leaves behind for orders, overviews and the next decision."""
+"""The result of a decision, which orders, overviews and the next decision read."""
 
 from __future__ import annotations
 

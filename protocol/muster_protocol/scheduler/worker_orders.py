@@ -87,7 +87,7 @@ class Orders(msgspec.Struct, frozen=True):
     cluster_version: Callable[[], int]
 
     def outline(self, session: str, stored: StoredPrograms, outcome: Outcome) -> Outline:
-        """What this session has to do. `stored` may be newer than `outcome`."""
+        """Outline this session's orders. `stored` may be newer than `outcome`."""
         worker = self.survey.sessions.workers[session]
         host = outcome.names.get(worker.node, "")
         assigned = []

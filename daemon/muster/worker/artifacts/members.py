@@ -1,6 +1,6 @@
 """Reads the members of a blob: a tar archive for an artifact, a zip archive for code.
 
-Whoever may deploy has made the archive, so no name and no link may leave it. A link is stored as a
+Any deployer may have made the archive, so no name and no link may leave it. A link is stored as a
 copy of its target, with the target's name in `linkname`. Earlier releases unpack that copy.
 """
 
