@@ -4,7 +4,7 @@ Each seed gives a run of Raft voters, one of membership state machines, one of h
 programs and clients of the store, one of fast failover, one of a program that takes its volume
 along, one of rollouts, one of users' agents with their callers, one of hosts that share data, and
 one of a queue with its consumers. Some seeds also give a run of turns, of agents that move to even
-out the load, of whole nodes, of troubled disks, or of durable blobs (`EVERY`).
+out the load, of routes, of whole nodes, of troubled disks, or of durable blobs (`EVERY`).
 
 `--only` limits the runs to one kind, with every seed. Two processes share the
 seeds. Each failure is printed with the command that repeats it. With `--json`, which `make
@@ -48,10 +48,11 @@ from muster_simulator.swarm import generate_plan as generate_nodes
 from muster_simulator.troubled_disks import DisksRun
 from muster_simulator.troubled_disks import generate_options as generate_disks
 from testkit.queue_swarm import QueueRun
+from testkit.routes_swarm import RoutesRun
 from testkit.shared_swarm import SharedRun
 
 PROCESSES = 2
-EVERY = {"turns": 2, "balance": 10, "nodes": 20, "disks": 25, "blobs": 50}
+EVERY = {"turns": 2, "routes": 5, "balance": 10, "nodes": 20, "disks": 25, "blobs": 50}
 """These runs take longer than the others. A run of whole nodes takes about ten times as long, so
 they take a third of the time."""
 
@@ -81,6 +82,7 @@ MACHINES: tuple[tuple[str, Callable[[int], Any], Callable[[Any], Any]], ...] = (
     ("turns", generate_turns, TurnsRun),
     ("shared", int, SharedRun),
     ("queue", int, QueueRun),
+    ("routes", int, RoutesRun),
     ("balance", generate_balance, BalanceRun),
     ("blobs", int, BlobsRun),
     ("disks", generate_disks, DisksRun),

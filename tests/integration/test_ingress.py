@@ -10,15 +10,19 @@ import socket
 import ssl
 import subprocess
 import sys
+import time
 from concurrent.futures import ThreadPoolExecutor
 
+import dns.message
+import dns.query
 import psutil
 import pytest
 
 from muster import Container, Forbidden, Program, Route, Task, UsageError
 from muster.client.blocking import Client
 from muster.node.commands.local_cluster import wait_for
-from muster_protocol.programs.ingress import IngressReport
+from muster_protocol.programs.exchange import EXPIRY_TIMEOUT_S
+from muster_protocol.programs.ingress import HEALTH_PATH, IngressReport
 from testkit.chains import write_chain
 from testkit.routed_sites import HTTP_PORT, TIMEOUT_S, WEB_SITE, Sites, self_signed
 
@@ -103,6 +107,54 @@ def test_requests_wait_for_instances_that_start_slowly_and_for_a_member(make_clu
         sites.until_route("shop.test", lambda row: not row.backends)
         replacing.result()
     assert {each["site"] for each in answers.values()} == {"old", "new"}
+
+
+def test_visitors_notice_nothing_without_a_leader_or_a_daemon(make_cluster):
+    sites = Sites(make_cluster(2))
+    first, second = sites.cluster.nodes
+    sites.enable("--internal", "*", "--on", "n1", "--wait", "2s")
+    sites.trust_ingress()
+    sites.run("shop", 18000, "--on", "n2")
+    sites.until_route("shop.test", lambda row: row.expires and row.backends)
+    serial = sites.serial("shop.test")
+    query = dns.message.make_query("shop.muster.internal", "A")
+
+    def look_up():
+        reply = dns.query.tcp(query, sites.cluster.host(1), TIMEOUT_S, port=7414)
+        return [str(record) for rrset in reply.answer for record in rrset]
+
+    def proxies():
+        children = psutil.Process(first.worker.pid).children(recursive=True)
+        return {each.name(): each for each in children}
+
+    wait_for(look_up, TIMEOUT_S, "shop has no address")
+    with sites.posting("shop.test") as answers:
+        second.kill()
+        time.sleep(EXPIRY_TIMEOUT_S + 1)
+        assert look_up() == [sites.cluster.host(2)]
+        first.kill()
+        count = len(answers)
+        wait_for(lambda: len(answers) > count + 40, TIMEOUT_S, "requests wait")
+    assert {each["site"] for each in answers.values()} == {"shop"}
+
+    before = proxies()
+    before["haproxy"].kill()
+    before["caddy"].wait(TIMEOUT_S)
+    assert sites.serial("shop.test") == serial
+    assert sites.request("shop.test")["site"] == "shop"
+    with contextlib.closing(http.client.HTTPConnection(sites.address, HTTP_PORT)) as plain:
+        plain.request("GET", HEALTH_PATH)
+        assert plain.getresponse().status == 200
+
+    restarted = proxies()["caddy"]
+    sites.cluster.start()
+    sites.cluster.wait_for_leader()
+    sites.muster("rm", "shop")
+    sites.run("wiki", 18000, "--on", "n2")
+    sites.serial("wiki.test")
+    assert sites.request("wiki.test")["site"] == "wiki"
+    assert sites.request("wiki.test", Host="shop.test") == 404
+    assert restarted.is_running()
 
 
 def test_the_later_chain_is_served_and_expires_with_its_intermediate(make_cluster, tmp_path):

@@ -118,6 +118,7 @@ ADDED: Final = {
     "takes_blobs": 6,
     "waited_s": 6,
     "trace_context": 6,
+    "list_receipt": 7,
 }
 """Parameters that a daemon can do without, each with the first minor version that knows it. An
 older daemon would refuse them."""

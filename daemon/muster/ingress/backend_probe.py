@@ -36,10 +36,12 @@ DRAIN_TIMEOUT_S: Final = 0.2
 
 
 class Failure(NamedTuple):
-    """`takes_requests`: it accepts connections, so HAProxy does not turn to another backend."""
+    """`takes_requests`: it accepts connections, so HAProxy does not turn to another backend.
+    `is_refused`: its host has answered that the port is closed."""
 
     reason: str
     takes_requests: bool
+    is_refused: bool = False
 
 
 async def probe(name: str, backend: BackendRow, source: str, clock: Clock) -> Failure | None:
@@ -62,7 +64,8 @@ async def probe(name: str, backend: BackendRow, source: str, clock: Clock) -> Fa
             except OSError as error:
                 cause = os.strerror(error.errno or 0).lower()
                 reason = f"the ingress cannot connect to {where}: {cause}"
-                return Failure(reason, takes_requests=False)
+                is_refused = isinstance(error, ConnectionRefusedError)
+                return Failure(reason, takes_requests=False, is_refused=is_refused)
     return failure
 
 

@@ -5,7 +5,8 @@
                         └────── controller ──────┘ ◀── backends ── musterd ◀── the leader
 
 No request of a client passes through this process. If Caddy or HAProxy ends, it fails, and the
-cluster starts the ingress again.
+cluster starts the ingress again. Without a leader nobody would, so this process then starts both
+again by itself, with its last list of backends.
 """
 
 from __future__ import annotations
@@ -29,15 +30,17 @@ import trio
 from muster.base.world import BootClock
 from muster.client.aio import AsyncClient, connect
 from muster.ingress import accounts, caddy, haproxy, haproxy_log, storage
+from muster.ingress.backend_list import BackendList
 from muster.ingress.probes import Probes, latest_first
 from muster_protocol.control.routes import BackendsResult
 from muster_protocol.errors import LocalError, MusterError, first_of
 from muster_protocol.programs.ingress import ACME_ROOT_FILE, SETTINGS_FILE, Settings
-from muster_protocol.programs.routes import TABLE_LEASE_S
 
 POLL_INTERVAL_S: Final = 0.25
 START_POLL_INTERVAL_S: Final = 0.02
 REPORT_INTERVAL_S: Final = 1.0
+RESTART_INTERVAL_S: Final = 5.0
+"""Proxies that keep failing start no more often than this."""
 
 IN_MEMORY: Final = "/dev/shm"  # noqa: S108 (for `tempfile`)
 """In /tmp, a periodic clean-up could delete its sockets."""
@@ -47,12 +50,19 @@ SPARE_FILES: Final = 400
 """HAProxy needs two descriptors for each connection, and some for each of its threads."""
 
 
+class ProxyEnded(LocalError):
+    """Caddy or HAProxy has ended by itself."""
+
+
 class Controller:
     """Its working directory is private, and gets the sockets and the configuration files."""
 
-    def __init__(self, client: AsyncClient) -> None:
+    def __init__(self, client: AsyncClient, backends: BackendList, clock: BootClock) -> None:
         self._client = client
-        self._clock = BootClock()
+        self._clock = clock
+        self._backends = backends
+        self._applying = trio.Lock()
+        self._failures: dict[str, str] = {}
         self._files = Path(os.environ["MUSTER_FILES"])
         self._storage = Path(os.environ["MUSTER_DATA"]) / "caddy"
         content = (self._files / SETTINGS_FILE).read_bytes()
@@ -71,6 +81,7 @@ class Controller:
         async with trio.open_nursery() as self._nursery:
             ask_port = await self._start_haproxy()
             self._nursery.start_soon(self._follow_backends)
+            self._nursery.start_soon(self._serve_alone)
             await self._has_routes.wait()
             with trio.open_signal_receiver(signal.SIGTERM) as signals:
                 process = await self._start_caddy(ask_port)
@@ -139,7 +150,7 @@ class Controller:
             ended = await trio.run_process(argv, check=False, task_status=task_status, **options)
             await self._clock.sleep(POLL_INTERVAL_S)  # for its last words, or for our own SIGTERM
             if not self._is_stopping:
-                raise LocalError(f"{argv[0]} has ended with exit code {ended.returncode}")
+                raise ProxyEnded(f"{argv[0]} has ended with exit code {ended.returncode}")
 
         process: trio.Process = await self._nursery.start(run)
         return process
@@ -176,23 +187,48 @@ class Controller:
     # --- the cluster --------------------------------------------------------------------------
 
     async def _follow_backends(self) -> None:
-        valid_until = math.inf
         while not self._is_stopping:
-            with self._clock.move_on_at(valid_until) as lease:
-                table, asked_at = await self._ask_backends()
+            asked_at = self._clock.now()
+            receipt = self._backends.receipt(asked_at)
+            try:
+                table = await self._client.call("ingress.backends", list_receipt=receipt)
+            except MusterError as error:
+                self._note_failure("list the backends", str(error))
+            else:
+                self._note_failure("list the backends", "")
+                self._backends.take(table, asked_at=asked_at)
+                await self._apply()
+            await self._clock.sleep_until(asked_at + POLL_INTERVAL_S)
+
+    async def _serve_alone(self) -> None:
+        """While no newer list comes, let the last one expire, or follow the probes."""
+        noted = -math.inf
+        while not self._is_stopping:
+            fresh_until = self._backends.fresh_until
+            if (now := self._clock.now()) < fresh_until:
+                await self._clock.sleep_until(fresh_until)
+                continue
+            await self._apply()
+            if noted != fresh_until:
+                noted = fresh_until
+                what = "the last ones stay" if self._backends.is_alone(now) else "new requests wait"
+                _note(f"no leader lists the backends, so {what}")
+            await self._clock.sleep(POLL_INTERVAL_S)
+
+    async def _apply(self) -> None:
+        async with self._applying:
             now = self._clock.now()
-            if lease.cancelled_caught:
+            listed = self._backends.table
+            table = self._backends.usable(self._probes.unanswered, now)
+            if listed is None or table is None:
                 await haproxy.send(list(self._slots.hold(now)))
-                _note("no leader lists the backends, so new requests wait")
                 self._logged = {}
-                valid_until = math.inf
-            elif now < asked_at + TABLE_LEASE_S:
-                await haproxy.send(list(self._slots.follow(table, now)))
-                self._probes.follow(table.routes, table.source)
-                self._log_changes(table)
-                self._has_routes.set()
-                valid_until = asked_at + TABLE_LEASE_S
-                await self._clock.sleep_until(asked_at + POLL_INTERVAL_S)
+                return
+            await haproxy.send(list(self._slots.follow(table, now)))
+            self._backends.applied(table, self._clock.now())
+            self._probes.follow(listed.routes, listed.source)
+            self._log_changes(table)
+            self._has_routes.set()
 
     def _log_changes(self, table: BackendsResult) -> None:
         before = self._logged
@@ -201,15 +237,11 @@ class Controller:
             if nodes != before.get(name):
                 _note(f"{name} leads to {nodes}" if nodes else f"{name} has no backend")
 
-    async def _ask_backends(self) -> tuple[BackendsResult, float]:
-        """Retry until the leader answers. Also returns when that request was sent."""
-        while True:
-            asked_at = self._clock.now()
-            try:
-                return await self._client.call("ingress.backends"), asked_at
-            except MusterError as error:
-                _note(f"cannot list the backends: {error}")
-                await self._clock.sleep(POLL_INTERVAL_S)
+    def _note_failure(self, action: str, reason: str) -> None:
+        """Log a failure once, although it may last for hours. `reason`: "" after a success."""
+        if reason and not self._failures.get(action):
+            _note(f"cannot {action}: {reason}")
+        self._failures[action] = reason
 
     async def _report(self) -> None:
         address = self._settings.local_address, self._settings.https_port
@@ -222,8 +254,9 @@ class Controller:
                 try:
                     await self._client.call("ingress.report", report=report)
                     stored = report
+                    self._note_failure("report the certificates", "")
                 except MusterError as error:
-                    _note(f"cannot report the certificates: {error}")
+                    self._note_failure("report the certificates", str(error))
 
 
 def _write(data: bytes | bytearray) -> None:
@@ -236,8 +269,18 @@ def _note(text: str) -> None:
 
 
 async def _run() -> None:
+    clock = BootClock()
+    backends = BackendList(int(os.environ["MUSTER_EPOCH"]))
     async with connect(name="ingress") as client:
-        await Controller(client).run()
+        while True:
+            began = clock.now()
+            try:
+                return await Controller(client, backends, clock).run()
+            except* (ProxyEnded, ConnectionError, trio.BrokenResourceError) as errors:
+                if not backends.is_alone(clock.now()):
+                    raise
+                _note(f"{first_of(errors)}; no leader answers, so the proxies restart here")
+            await clock.sleep_until(began + RESTART_INTERVAL_S)
 
 
 def main() -> int:

@@ -54,6 +54,7 @@ class _LogEntry(msgspec.Struct, frozen=True):
 
 class _Name(msgspec.Struct):
     backends: list[BackendRow] = []
+    unanswered: list[BackendRow] = []
     report: NameReport = NameReport()
     is_probed: bool = False
     stored_ns: int = 0
@@ -105,6 +106,11 @@ class Probes:
             length = min(ERROR_CHARACTERS_MAX, ALL_ERRORS_CHARACTERS_MAX // len(self._names))
             text = " ".join(entry.error.split())[:length]
             state.report = replace(state.report, error=text)
+
+    @property
+    def unanswered(self) -> set[BackendRow]:
+        """The backends whose hosts have neither accepted nor refused the newest probe."""
+        return {each for state in self._names.values() for each in state.unanswered}
 
     @property
     def is_complete(self) -> bool:
@@ -194,20 +200,24 @@ class Probes:
     async def _probe_backends(self, name: str, state: _Name) -> None:
         backends = state.backends
         failures: list[backend_probe.Failure] = []
+        unanswered: list[BackendRow] = []
 
         async def probe(backend: BackendRow) -> None:
             if failure := await backend_probe.probe(name, backend, self._source, self._clock):
                 failures.append(failure)
+                if not (failure.takes_requests or failure.is_refused):
+                    unanswered.append(backend)
 
         async with trio.open_nursery() as nursery:
             for backend in backends:
                 nursery.start_soon(probe, backend)
+        state.unanswered = unanswered
         have_all_failed = len(failures) == len(backends)
         reasons = (each.reason for each in failures if have_all_failed or each.takes_requests)
         reason = min(reasons, default="")
         if backends == state.backends:
             state.report = replace(state.report, unreachable=reason)
-        interval_s = POLL_INTERVAL_S if reason else backend_probe.INTERVAL_S
+        interval_s = POLL_INTERVAL_S if reason or unanswered else backend_probe.INTERVAL_S
         state.connect_at = self._clock.now() + interval_s
 
 

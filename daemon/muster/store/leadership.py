@@ -32,14 +32,14 @@ class Leadership:
         self._clock = clock
         self._session = session
         self._request = 0
-        self._term = voter.core.term
+        self.term = voter.core.term
 
     @property
     def has_ended(self) -> bool:
         """Whether this term is over: another node leads, or this node leads in a later term."""
         core = self._voter.core
         is_leader = self._voter.is_running and core.role is Role.LEADER
-        return not is_leader or core.term != self._term
+        return not is_leader or core.term != self.term
 
     @property
     def is_out_of_reach(self) -> bool:

@@ -7,6 +7,7 @@ from typing import Final
 
 from muster_protocol.control.bases import USE, VIEW, DoneResult, Method, NoParams, Params, Result
 from muster_protocol.programs.ingress import IngressReport
+from muster_protocol.programs.listings import Receipt, Stamp
 
 
 class BackendRow(Result, frozen=True, kw_only=True):
@@ -43,12 +44,21 @@ class RoutesResult(Result, frozen=True, kw_only=True):
 
 class BackendsResult(Result, frozen=True, kw_only=True):
     """The routes without certificates and problems. `nodes`: the hosts that hold a lease. All
-    programs of other hosts have ended. `source`: the address of this host in the cluster."""
+    programs of other hosts have ended. `source`: the address of this host in the cluster.
+    `stamp`: None if this list expires. `absent`: the hosts whose daemons do not answer."""
 
     schema: str = "muster.backends/1"
     routes: list[RouteRow]
     nodes: list[str]
     source: str = ""
+    stamp: Stamp | None = None
+    absent: tuple[str, ...] = ()
+
+
+class BackendsParams(Params, frozen=True, kw_only=True):
+    """Without a `list_receipt`, the ingress gets a list that expires."""
+
+    list_receipt: Receipt | None = None
 
 
 class ReportParams(Params, frozen=True, kw_only=True):
@@ -67,6 +77,6 @@ ROUTE_METHODS: Final[Mapping[str, Method]] = {
         typed="routes",
     ),
     # The daemon answers these only for the token of the ingress.
-    "ingress.backends": Method("read", USE, NoParams, BackendsResult),
+    "ingress.backends": Method("read", USE, BackendsParams, BackendsResult),
     "ingress.report": Method("idempotent", USE, ReportParams, DoneResult),
 }

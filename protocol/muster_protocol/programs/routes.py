@@ -28,8 +28,8 @@ LAST_CLAIM: Final = "\0routes"
 is unchanged. So two concurrent declarations cannot get the same."""
 
 TABLE_LEASE_S: Final = 2.0
-"""The ingress uses the leader's list of backends for so long after it has asked for it. Without a
-newer list, requests wait."""
+"""The ingress uses a list of backends without a stamp (`listings`) for so long after it has asked
+for it. Without a newer list, requests wait."""
 
 
 def targets_of(task: Task) -> dict[str, Task]:
@@ -43,9 +43,19 @@ def assigned_port(program: Program, route: Route) -> int:
     return dict(container.routed).get(route.port, 0) if container is not None else 0
 
 
+def routed_port(program: Program, route: Route) -> int:
+    """The port to which the ingress connects."""
+    return assigned_port(program, route) or route.port
+
+
+def routed_address(program: Program, route: Route) -> str:
+    """The floating address to which the ingress connects; "" for that of the host."""
+    return "" if assigned_port(program, route) else program.task.address.partition("/")[0]
+
+
 def routed_ports(program: Program) -> list[int]:
     """The host ports of its routes. They belong to the version, since placement reserves them."""
-    return sorted({assigned_port(program, route) or route.port for route in program.routes})
+    return sorted({routed_port(program, route) for route in program.routes})
 
 
 def check_names(

@@ -3,8 +3,8 @@
 An instance is a backend from its first successful health check until it is withdrawn
 (`withdrawals`). A gated start (`rollouts`) is none, because a rollback would discard its writes.
 
-The ingress may use a list of backends for `TABLE_LEASE_S`. So an instance that must not get the
-requests of its port's last owner waits that long before it starts: see `start_delay_s`.
+An instance must not get the requests of its port's last owner: see `list_holders`. Before
+`features.HELD_LISTS`, lists expire instead, and such an instance waits for `start_delay_s`.
 """
 
 from __future__ import annotations
@@ -20,8 +20,9 @@ from muster_protocol.programs.members import outdated_members
 from muster_protocol.programs.records import Program, Route
 from muster_protocol.programs.routes import (
     TABLE_LEASE_S,
-    assigned_port,
     declared_ports,
+    routed_address,
+    routed_port,
     routed_ports,
 )
 from muster_protocol.scheduler.overview import InstanceView, RouteView
@@ -55,10 +56,10 @@ def route_views(
     for name, program in programs.items():
         for route in program.routes:
             is_contested = claims[route.name] > 1
-            port = assigned_port(program, route)
+            port = routed_port(program, route)
             candidates = []
             if program.is_wanted and not is_contested:
-                candidates = [each for each in held[name] if _has_port(each, port or route.port)]
+                candidates = [each for each in held[name] if _has_port(each, port)]
             serving = (
                 each
                 for each in candidates
@@ -69,8 +70,8 @@ def route_views(
                 RouteView(
                     route=route,
                     program=name,
-                    address="" if port else program.task.address.partition("/")[0],
-                    port=port or route.port,
+                    address=routed_address(program, route),
+                    port=port,
                     nodes=tuple(NodeId(each.allocation.node) for each in serving),
                     is_stopped=not program.is_wanted,
                     is_contested=is_contested,

@@ -212,9 +212,13 @@ class KeptSnapshot(Volume):
         decision = self._decision
         if decision.stored.is_gated(instance):
             return True  # the snapshot is kept already
+        is_leaving = instance in decision.previous_leaving
+        if not is_leaving and (note := decision.lists.why_not_withdraw(self._name)):
+            decision.notes[instance] = note
+            return False
         lacks = decision.replicas.request_replica(instance, allocation)
         keepers = [node for node, reason in lacks.items() if not reason]
-        if len(keepers) >= (1 if instance in decision.previous_leaving else KEEPERS):
+        if len(keepers) >= (1 if is_leaving else KEEPERS):
             return True
         if note := self._coming_keeper(instance, lacks):
             decision.notes[instance] = note

@@ -23,6 +23,7 @@ from muster_protocol.scheduler import instances
 from muster_protocol.scheduler.changes import NOTHING, ClusterSignal, PlannedChange
 from muster_protocol.scheduler.fencing import Fencing
 from muster_protocol.scheduler.hosts import Hosts
+from muster_protocol.scheduler.list_holders import ListHolders
 from muster_protocol.scheduler.placement import Choice
 from muster_protocol.scheduler.replicas import Replicas
 from muster_protocol.scheduler.stored import InstanceKey, StoredPrograms
@@ -49,6 +50,7 @@ class Decision:
         states: Mapping[tuple[str, int], InstanceState],
         replicas: Replicas,
         *,
+        lists: ListHolders,
         rollouts: Mapping[str, Rollout],
         checks: Mapping[str, float],
         missed: Mapping[InstanceKey, ReportedMisses],
@@ -69,6 +71,7 @@ class Decision:
         self.hosts = hosts
         self.states = states
         self.replicas = replicas
+        self.lists = lists
         self.rollouts = rollouts
         self.previous_missed = missed
         self.previous_leaving = leaving

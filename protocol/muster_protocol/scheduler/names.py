@@ -9,11 +9,13 @@ characters than letters and digits becomes one hyphen. None is left at the end. 
 the same host name, it belongs to the one that is called exactly so, otherwise to neither: clients
 must not reach another program after somebody has added one.
 
-**Without a leader.** Each node asks the leader. If no leader answers, the last answer counts for
-`EXPIRY_TIMEOUT_S`, so that it outlasts an election. With fast failover, it may name an instance
-that has ended by then. Afterwards a node answers only for programs that go on alone
-(`Task.may_overlap`). All others on this side have ended with their leases. They may run on the
-other side, so the reply is SERVFAIL, and not "there is none".
+**Without a leader.** Each node asks the leader. Its last answer counts while the node's worker
+holds its lease (`list_holders`), and otherwise for `EXPIRY_TIMEOUT_S`, so that it outlasts an
+election. Afterwards a node answers only for programs that go on alone (`Task.may_overlap`). The
+others may run on the other side of a partition, so the reply is SERVFAIL, and not "there is none".
+
+**Without a daemon,** a host counts as failed in gossip, but its programs may run on. So such a host
+is in an answer if the program has no other.
 """
 
 from __future__ import annotations
@@ -36,6 +38,7 @@ if TYPE_CHECKING:
     from muster_protocol.membership.member import MemberView
 
 ZONE: Final = "muster.internal"
+TTL_S: Final = 1
 HOST: Final = "host"
 """The label above those of hosts. A program may have it, too: no host's label begins with _."""
 
@@ -98,26 +101,29 @@ def label(name: str) -> str:
 
 
 def answer(
-    labels: Sequence[str], programs: Mapping[str, NamedProgram], members: Iterable[MemberView]
+    labels: Sequence[str],
+    programs: Mapping[str, NamedProgram],
+    members: Iterable[MemberView],
+    *,
+    is_cut_off: bool = False,
 ) -> Answer | None:
     """Find the records of a name; None if it does not exist. `labels`: its labels below `ZONE`, in
-    lower case."""
+    lower case. `is_cut_off`: the leader's answer has expired, so only gossip counts."""
     if not labels:
         return Answer()
     *service, name = labels
     serving = {node for program in programs.values() for node in program.nodes}
-    hosts = [member for member in members if _is_up(member, serving)]
+    leased = () if is_cut_off else serving
+    hosts = [member for member in members if member.id in leased or _is_up(member, serving)]
     addresses = [host.address.host for host in hosts if [label(host.name), HOST] == labels]
     if addresses:
         return Answer(_addresses(addresses))
     program = next((each for each in programs.values() if each.host_name == name), None)
     if program is None:
         return Answer() if labels == [HOST] else None
-    targets = tuple(
-        (f"{label(host.name)}.{HOST}", host.address.host)
-        for host in hosts
-        if host.id in program.nodes
-    )
+    listed = [host for host in hosts if host.id in program.nodes]
+    best = [host for host in listed if _is_up(host, serving)] or listed
+    targets = tuple((f"{label(host.name)}.{HOST}", host.address.host) for host in best)
     if program.address:
         targets = ((name, program.address),)
     if not service:

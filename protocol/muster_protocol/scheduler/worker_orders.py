@@ -33,6 +33,7 @@ from muster_protocol.scheduler.backends import start_delay_s
 from muster_protocol.scheduler.checks import Checks, never_runs
 from muster_protocol.scheduler.held import is_superseded, may_stay
 from muster_protocol.scheduler.images import Images
+from muster_protocol.scheduler.list_holders import ListHolders
 from muster_protocol.scheduler.outcome import Outcome
 from muster_protocol.scheduler.stored import InstanceKey, StoredPrograms
 from muster_protocol.scheduler.survey import Survey
@@ -84,6 +85,7 @@ class Orders(msgspec.Struct, frozen=True):
     survey: Survey
     checks: Checks
     images: Images
+    lists: ListHolders
     cluster_version: Callable[[], int]
 
     def outline(self, session: str, stored: StoredPrograms, outcome: Outcome) -> Outline:
@@ -134,7 +136,7 @@ class Orders(msgspec.Struct, frozen=True):
                 orders.append(StopInstance(*instance, row.epoch))
             else:
                 run = _run(instance, row, entry.record, outline.data.get(row.epoch))
-                order = run if row.epoch in states else _for_start(run, stored)
+                order = run if row.epoch in states else _for_start(run, stored, self.lists)
                 orders.append(_with_side(order, entry.record) if outline.has_side else order)
         unexpected = (states[epoch] for epoch in outline.unexpected)
         orders += (StopInstance(state.name, state.slot, state.epoch) for state in unexpected)
@@ -151,7 +153,7 @@ def _run(key: InstanceKey, row: _Assigned, program: Program, data: DataOrder | N
     return RunInstance(*key, row.epoch, row.version, task, data=data, digests=digests)
 
 
-def _for_start(run: RunInstance, stored: StoredPrograms) -> Order:
+def _for_start(run: RunInstance, stored: StoredPrograms, lists: ListHolders) -> Order:
     """The order for an instance that its worker has not reported yet. It must know its data."""
     instance = run.name, run.slot
     allocation = stored.allocations[instance].record
@@ -163,7 +165,7 @@ def _for_start(run: RunInstance, stored: StoredPrograms) -> Order:
         run = replace(run, data=replace(data, is_trial=stored.is_gated(instance)))
     if run.digests is None and is_group(run.task):
         run = replace(run, digests=digests_of(program))
-    return replace(run, delay_s=start_delay_s(stored, instance))
+    return run if lists.knows_all_lists else replace(run, delay_s=start_delay_s(stored, instance))
 
 
 def _with_side(order: Order, program: Program) -> Order:

@@ -10,9 +10,11 @@ from muster.control.requests import Caller
 from muster.scheduler.handlers.leader import OVERVIEW_TIMEOUT_S, LeaderHandlers
 from muster.scheduler.handlers.program_rows import worker_link_of
 from muster.store.handlers.stored_records import StoredRecords
+from muster_protocol.base.wire.membership import PRESENT
 from muster_protocol.control.bases import DoneResult, NoParams
 from muster_protocol.control.routes import (
     BackendRow,
+    BackendsParams,
     BackendsResult,
     ReportParams,
     RouteRow,
@@ -47,13 +49,21 @@ class RouteHandlers(LeaderHandlers):
             )
         return RoutesResult(routes=rows, root=overview.ingress.root)
 
-    async def ingress_backends(self, _params: NoParams, caller: Caller) -> BackendsResult:
+    async def ingress_backends(self, params: BackendsParams, caller: Caller) -> BackendsResult:
         _require_ingress(caller)
         deadline = self._clock.now() + OVERVIEW_TIMEOUT_S
-        overview = await worker_link_of(self._node).overview(routes=True, deadline=deadline)
+        overview = await worker_link_of(self._node).overview(
+            routes=True, receipt=params.list_receipt, deadline=deadline
+        )
         nodes = [name for node, name in self._node.names().items() if node in overview.leased]
         rows = list(self._rows(overview.routes))
-        return BackendsResult(routes=rows, nodes=nodes, source=self._node.address.host)
+        return BackendsResult(
+            routes=rows,
+            nodes=nodes,
+            source=self._node.address.host,
+            stamp=overview.stamp,
+            absent=tuple(each.name for each in self._node.members() if each.state not in PRESENT),
+        )
 
     async def ingress_report(self, params: ReportParams, caller: Caller) -> DoneResult:
         _require_ingress(caller)

@@ -42,8 +42,8 @@ class NameHandlers(Handlers[ProgramHandlerContext]):
 
 async def _programs(node: ProgramHandlerContext) -> Mapping[str, NamedProgram]:
     """Errors: Refused without a leader."""
-    programs, has_no_leader = await worker_link_of(node).names.read()
-    if has_no_leader:
+    programs = await worker_link_of(node).names.confirmed()
+    if programs is None:
         raise Refused("not-quorate", "no leader says where programs run")
     return programs
 

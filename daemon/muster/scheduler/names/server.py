@@ -15,7 +15,7 @@ from dns import exception, flags, opcode, rcode, rdataclass, rdatatype
 from muster.context import HostContext
 from muster.control.requests import bug_notice
 from muster_protocol.errors import LocalError
-from muster_protocol.scheduler.names import ZONE, Answer, answer, kind_of
+from muster_protocol.scheduler.names import TTL_S, ZONE, Answer, answer, kind_of
 from muster_protocol.types import Address
 
 if TYPE_CHECKING:
@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     from muster.scheduler.names.latest import LatestNames
 
 
-TTL_S: Final = 1
 PACKET_BYTES_MAX: Final = 1_232
 """The largest answer by UDP, as the DNS Flag Day 2020 recommends. Clients retry by TCP."""
 
@@ -161,7 +160,8 @@ class NameServer:
             return
         programs, has_no_leader = await worker_link.names.read()
         labels = [each.decode("latin-1").lower() for each in name.relativize(zone).labels]
-        resolved = answer(labels, programs, self._node.members())
+        is_cut_off = has_no_leader and not worker_link.names.is_held
+        resolved = answer(labels, programs, self._node.members(), is_cut_off=is_cut_off)
         if resolved is None:
             response.set_rcode(rcode.SERVFAIL if has_no_leader else rcode.NXDOMAIN)
             resolved = Answer()

@@ -103,3 +103,17 @@ def test_host_ports_stay_unique_and_stable_through_random_changes(seed):
         assert {key[1:] for key in now if key[0] == name} == {(r.member, r.port) for r in routes}
         assert len(set(now.values()) & set(range(24_960, 25_000))) == len(now)
         assert all(earlier.get(key, port) == port for key, port in now.items())
+
+
+@pytest.mark.parametrize("everywhere", [False, True])
+def test_no_ingress_can_outlive_its_lease(everywhere):
+    """Its list of backends never expires, and `--everywhere` implies `--when-alone keep`."""
+    settings = ingress.Settings(listen="::1")
+    program = ingress.declaration(
+        settings, address="", user="", volume="/srv/v", acme_root=b"", on=()
+    )
+    task = replace(program.task, may_overlap=not everywhere)
+    with pytest.raises(UsageError, match="single instance"):
+        declare.completed(
+            replace(program, task=task, everywhere=everywhere), name="ingress", files=(), size=0
+        )

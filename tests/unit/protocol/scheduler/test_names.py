@@ -74,7 +74,7 @@ def test_a_question_gets_the_answer_of_the_manual(
     is_alone = when == "without a leader"
     programs = {name: each for name, each in PROGRAMS.items() if each.may_overlap or not is_alone}
     there = members("n2") if "n2 is gone" in when else members()
-    found = answer(asked.split("."), programs, there)
+    found = answer(asked.split("."), programs, there, is_cut_off=is_alone)
     unknown = "SERVFAIL" if is_alone else "NXDOMAIN"
     actual = shown(found, kind) if found is not None else unknown
     assert actual == expected

@@ -13,7 +13,8 @@ from muster.scheduler.names.latest import (
     LatestNames,
 )
 from muster_protocol.errors import Refused
-from muster_protocol.programs.exchange import EXPIRY_TIMEOUT_S
+from muster_protocol.programs.exchange import EXPIRY_TIMEOUT_S, RenewalReply
+from muster_protocol.programs.listings import Receipt, Stamp
 from muster_protocol.scheduler.overview import NamedProgram, Overview
 
 
@@ -32,16 +33,21 @@ class Leader:
         self.asked = 0
         self.takes_s = 0.1
         self.is_gone = False
-        self.latest = LatestNames(VirtualClock(), self.overview)
+        self.session = ""
+        self.acknowledged = 0
+        self.latest = LatestNames(VirtualClock(), self.overview, lambda: self.session)
 
-    async def overview(self, *, names: bool, deadline: float) -> Overview:
+    async def overview(self, *, names: bool, receipt: Receipt | None, deadline: float) -> Overview:
         assert names
         self.asked += 1
         if self.is_gone:
             await trio.sleep_until(deadline)
             raise Refused("timed-out", "no leader")
         await trio.sleep(self.takes_s)
-        return Overview(True, names=self.programs)
+        if receipt and receipt.acknowledged:
+            self.acknowledged = receipt.acknowledged.counter
+        stamp = Stamp(1, 0.0, self.asked, 5) if receipt else None
+        return Overview(True, names=self.programs, stamp=stamp)
 
     async def read(self) -> tuple[list[str], float]:
         """The known programs, and how long the answer took."""
@@ -85,3 +91,41 @@ async def test_without_a_leader_clients_wait_only_for_their_first_answer(
     assert await leader.read() == (["web", "beacon"], REFRESH_TIMEOUT_S)
     await trio.sleep(EXPIRY_TIMEOUT_S)
     assert await leader.read() == (["beacon"], REPLY_TIMEOUT_S)
+
+
+@pytest.mark.parametrize("next_session", ["", "b"])
+async def test_the_last_answer_lasts_as_long_as_the_lease(
+    leader: Leader, autojump_clock: object, next_session: str
+) -> None:
+    leader.session = "a"
+    leader.latest.renewed(RenewalReply(1, "a"))
+    await trio.sleep(3_600.0)
+    leader.is_gone = True
+    assert await leader.read() == (["web", "beacon"], REFRESH_TIMEOUT_S)
+    assert await leader.latest.confirmed() is None
+    assert await leader.read() == (["web", "beacon"], 0.0)
+    leader.session = next_session
+    assert (await leader.read())[0] == ["beacon"]
+
+
+async def test_a_list_is_acknowledged_after_the_ttl_of_the_one_before(
+    leader: Leader, autojump_clock: object
+) -> None:
+    leader.session = "a"
+    await leader.read()
+    leader.latest.renewed(RenewalReply(1, "a", wants_names=True))
+    await trio.sleep(0.7)
+    await leader.read()
+    assert leader.acknowledged == 1
+    await trio.sleep(0.5)
+    assert leader.acknowledged >= 2
+
+
+async def test_an_idle_cluster_is_asked_once_a_minute(
+    leader: Leader, autojump_clock: object
+) -> None:
+    leader.session = "a"
+    for number in range(100):
+        leader.latest.renewed(RenewalReply(number, "a", revision=5))
+        await trio.sleep(1.0)
+    assert leader.asked == 3
