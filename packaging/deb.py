@@ -74,6 +74,7 @@ INSTALLED: Final = {
     "systemd/muster-command.socket": "usr/lib/systemd/system/muster-command.socket",
     "systemd/muster-command@.service": "usr/lib/systemd/system/muster-command@.service",
     "systemd/muster-worker.service": "usr/lib/systemd/system/muster-worker.service",
+    "systemd/muster-keeper.service": "usr/lib/systemd/system/muster-keeper.service",
     "systemd/muster-units.service": "usr/lib/systemd/system/muster-units.service",
     "systemd/muster-api.service": "usr/lib/systemd/system/muster-api.service",
     "systemd/muster-api-renew.service": "usr/lib/systemd/system/muster-api-renew.service",

@@ -39,6 +39,9 @@ INGRESS: Final = "muster.ingress"
 BLOB_SERVER: Final = "muster.blobs"
 """Stores and moves large values for musterd."""
 
+KEEPER: Final = "muster.keeper"
+"""Grants the leases of workers. Its systemd unit and `muster dev` start it."""
+
 UNMOVED: Final = (
     "muster.agents.pool",
     "muster.api",

@@ -260,3 +260,6 @@ class World(msgspec.Struct, frozen=True):
     signs: Signs
     installation: Installation | None = None
     """None in a simulation."""
+    configure_keeper: Callable[[bytes], None] | None = None
+    """Gives this host's keeper its settings. It blocks, and raises OSError. None in a simulation
+    without keepers."""

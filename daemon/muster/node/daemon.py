@@ -21,6 +21,8 @@ from typing import Final
 
 import trio
 
+from muster.base.atomic_files import replacing
+from muster.base.config import paths
 from muster.base.config.load import ONLY_LOOPBACK, Loaded, load_config
 from muster.base.config.secret_file import read_secret_file
 from muster.base.files import DiskFiles
@@ -152,6 +154,7 @@ class _Daemon:
                     certificates=self._loaded.config.health.certificates,
                 ),
                 installation=self._installation,
+                configure_keeper=self._configure_keeper,
             )
             node = Node(
                 loaded=self._loaded,
@@ -185,6 +188,11 @@ class _Daemon:
                 nursery.start_soon(reporter.run, control)
                 if reloader.has_early_signal:
                     await reloader.on_signal()
+
+    def _configure_keeper(self, settings: bytes) -> None:
+        path = Path(paths.keeper_file(os.environ, self._loaded.config.control.socket))
+        with replacing(path, sync=False) as file:
+            file.write(settings)
 
     async def _watch_installation(self, world: World) -> None:
         while True:

@@ -46,9 +46,11 @@ if TYPE_CHECKING:
     from muster_protocol.agents.link import AgentCall
     from muster_protocol.agents.process_rights import ProcessRights
     from muster_protocol.agents.recent_calls import RecentCalls
+    from muster_protocol.base.wire.keepers import KeeperQuery
     from muster_protocol.health.events import Event
     from muster_protocol.health.problems import Problem
     from muster_protocol.membership.swim import Swim
+    from muster_protocol.programs.terms import KeeperAddress
     from muster_protocol.scheduler.changes import ClusterSignal
     from muster_protocol.scheduler.observer import Observer
     from muster_protocol.signals.relay import Relay
@@ -214,6 +216,10 @@ class Ports:
     def topology(self) -> Topology | None:
         discovery = self._components.discovery
         return discovery.topology if discovery is not None else None
+
+    def ask_keeper(self, keeper: KeeperAddress, query: KeeperQuery) -> None:
+        if (hosting := self._components.hosting) is not None:
+            hosting.keeper.ask(keeper, query)
 
     def observer(self) -> Observer | None:
         hosting = self._components.hosting

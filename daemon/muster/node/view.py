@@ -41,12 +41,10 @@ from muster_protocol.base.crypto.keyring import InsecureKeys, Keyring
 from muster_protocol.base.crypto.sealing import PacketKeys
 from muster_protocol.base.wire import membership as messages
 from muster_protocol.base.wire.hello import MAJOR_VERSION, MINOR_MAX, MINOR_MIN, Hello, Purpose
+from muster_protocol.base.wire.keepers import KEEPER_TAG
 from muster_protocol.base.wire.raft import Configuration
 from muster_protocol.effects import Emit, Notify
-from muster_protocol.membership.events import (
-    AddressChanged,
-    UpdateMeta,
-)
+from muster_protocol.membership.events import AddressChanged, UpdateMeta
 from muster_protocol.membership.member import MemberView
 from muster_protocol.signals import signal as signals
 from muster_protocol.store.quorum import QuorumVerdict, Standing
@@ -272,6 +270,8 @@ class NodeView:
         hosting = self.parts.components.hosting if self.parts is not None else None
         if hosting is not None and hosting.misses_worker:
             tags[NO_WORKER_TAG] = ""
+        if hosting is not None and hosting.keeper.is_running:
+            tags[KEEPER_TAG] = str(hosting.keeper.port)
         return tags
 
     def cluster_version(self) -> int:

@@ -21,7 +21,7 @@ from __future__ import annotations
 import collections
 import functools
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -39,6 +39,7 @@ from muster_protocol.agents.state import has_saved
 from muster_protocol.base import features
 from muster_protocol.base.wire.framing import Decoder, encode
 from muster_protocol.base.wire.hello import Purpose
+from muster_protocol.base.wire.keepers import KeeperReport
 from muster_protocol.effects import Effect, Emit, Notify
 from muster_protocol.errors import LocalError, Refused, RemoteError
 from muster_protocol.limits import FRAME_BYTES_MAX
@@ -47,10 +48,12 @@ from muster_protocol.programs.exchange import LEASE_S, Poke, RunInstance, Worker
 from muster_protocol.programs.orders import fitted
 from muster_protocol.programs.pacing import DECISION_PAUSE_S, pause_s
 from muster_protocol.programs.records import FENCES, PREFIX, Fence, record_bytes
+from muster_protocol.programs.terms import LeaseOffer
 from muster_protocol.scheduler.changes import NOTHING, ClusterSignal, PlannedChange
 from muster_protocol.scheduler.director import Director
 from muster_protocol.scheduler.fencing import UnresponsiveHost, to_try
 from muster_protocol.scheduler.images import Images
+from muster_protocol.scheduler.lease_offers import LeaseOffers
 from muster_protocol.scheduler.overview import Overview, OverviewRequest
 from muster_protocol.scheduler.secret_files import NONCE_BYTES, contents, resealed
 from muster_protocol.scheduler.stored import StoredPrograms, StoredReader
@@ -84,6 +87,9 @@ POKE_BURST_S: Final = 1.0
 `POKE_INTERVAL_S`, after a burst of a hundred. Each new program is news for every host, and each
 poke brings renewals. So during a large `muster apply`, one poke covers several programs."""
 
+OFFERS_CACHE_S: Final = 0.5
+"""How long one list of the keepers serves all replies."""
+
 REPLIES_MAX: Final = 4
 """Answers that wait for one stream. A worker needs only the newest."""
 
@@ -102,6 +108,7 @@ class _Term(msgspec.Struct, frozen=True, eq=False):
 
     leadership: Leadership
     director: Director
+    offers: LeaseOffers = msgspec.field(default_factory=LeaseOffers)
 
 
 class _PublishSignals(msgspec.Struct, frozen=True):
@@ -134,6 +141,9 @@ class ProgramLeader(Agent):
         """Ends the pause after a decision."""
         self._reseal_at = -math.inf
         self._poke_at = -math.inf
+        self._offers_at = -math.inf
+        self._query_at = math.inf
+        """When the keepers have to be asked again."""
         self._pause_s = 0.0
         """How long news wait after a decision (`programs.pacing`)."""
         self._send: dict[str, SendToWorker] = {}
@@ -188,6 +198,12 @@ class ProgramLeader(Agent):
         if self._nursery is not None and self._node.leadership() is not None:
             self._nursery.start_soon(self._answer, node, renew, send)
 
+    def receive_report(self, report: KeeperReport) -> None:
+        """Take a keeper's reply to a query of this node."""
+        term = self._term
+        if term and term.director.keeper_queries.reported(report, now=self._clock.now()):
+            self.wake()
+
     async def overview(self, ask: OverviewRequest) -> Overview:
         """This leader's view of the programs, including every change that was committed when
         this was called."""
@@ -235,7 +251,28 @@ class ProgramLeader(Agent):
             reply = fitted(reply, renew, secrets_of, token_of)
             sent = worker_sessions.workers[renew.session].sent_orders
             reply = sent.shortened(reply, renew, cluster_version=self._node.cluster_version())
+        if not reply.is_closed and renew.knows(features.KEEPERS):
+            reply = msgspec.structs.replace(reply, offer=self._offer(term, renew.session, stored))
         send(reply)
+
+    def _offer(self, term: _Term, session: str, stored: StoredPrograms) -> LeaseOffer | None:
+        now = self._clock.now()
+        if now >= self._offers_at:
+            if not features.KEEPERS.in_cluster(self._node.cluster_version()):
+                return None
+            self._offers_at = now + OFFERS_CACHE_S
+            term.offers.update(term.leadership.voters, self._node.members(), now=now)
+        return term.offers.offer(session, stored, now=now, wall=self._clock.wall())
+
+    def _ask_keepers(self, term: _Term, stored: StoredPrograms, members: Iterable[NodeId]) -> None:
+        queries = term.director.keeper_queries
+        now = self._clock.now()
+        for keeper, query in queries.due(stored, self._node.me, members, self._fresh_id, now=now):
+            self._node.ask_keeper(keeper, query)
+        self._query_at = queries.deadline
+
+    def _fresh_id(self) -> int:
+        return int.from_bytes(self._node.entropy.token_bytes(7))
 
     async def _is_confirmed(self, leadership: Leadership) -> bool:
         """Whether a majority confirms this leader, in a round that begins now."""
@@ -294,7 +331,7 @@ class ProgramLeader(Agent):
             has_committed = await self._schedule()
             decide_at = self._decide_at()
             if self._pause_s:
-                with self._clock.move_on_after(self._pause_s):
+                with self._clock.move_on_at(min(self._clock.now() + self._pause_s, self._query_at)):
                     await self._urgent_news.wait()
             if not has_committed:
                 with self._clock.move_on_at(decide_at):
@@ -308,13 +345,14 @@ class ProgramLeader(Agent):
         leadership = self._node.leadership()
         if not leads or (leadership is not None and self._is_idle(leadership)):
             return next_poll(now, IDLE_INTERVAL_S)
-        return now + DECIDE_INTERVAL_S
+        return min(now + DECIDE_INTERVAL_S, self._query_at)
 
     async def _schedule(self) -> bool:
         """As leader, commit the director's next decisions. Returns whether there were any, because
         further decisions may follow from them."""
         leadership = self._node.leadership()
         self._pause_s = 0.0
+        self._query_at = math.inf
         if leadership is None:
             return False
         await self._reseal(leadership)
@@ -333,6 +371,7 @@ class ProgramLeader(Agent):
             steps += term.director.rebalance(stored, names, now=now)
         self._pause_s = pause_s(len(stored.programs), each_s=DECISION_PAUSE_S)
         self._publish(term.director.outcome.alerts)
+        self._ask_keepers(term, stored, names)
         if await self._commit(term, steps):
             if self._pause_s and self._stored(term.leadership).sessions is stored.sessions:
                 self._poke(term)  # the workers need not wait for the next decision
@@ -387,12 +426,12 @@ class ProgramLeader(Agent):
 
     def _is_idle(self, leadership: Leadership) -> bool:
         """Whether there are no programs, no worker has reported in this term, and no `muster
-        resume` waits for the director."""
+        resume` or pause waits for the director."""
         if self._term is not None and self._term.leadership is leadership:
             return False
         stored = self._stored(leadership)
-        is_resuming = stored.is_held and stored.may_resume
-        return not (stored.programs or stored.allocations or stored.sessions or is_resuming)
+        is_awaited = (stored.is_held and stored.may_resume) or stored.pause
+        return not (stored.programs or stored.allocations or stored.sessions or is_awaited)
 
     async def _lead(self) -> _Term | None:
         """The present term, which begins here if it is new. None if another node leads, or if this
@@ -417,6 +456,7 @@ class ProgramLeader(Agent):
                 )
                 self._term = _Term(leadership, director)
                 self._send = {}
+                self._offers_at = -math.inf
             return self._term
 
     async def _commit(self, term: _Term, steps: list[PlannedChange]) -> bool:
@@ -505,5 +545,5 @@ def _news(renew: WorkerRenewal) -> tuple[object, ...]:
         (state.epoch, state.phase, [(each.phase, each.serves) for each in state.members])
         for state in renew.states
     )
-    session = renew.replaces, renew.is_new, renew.is_leaving, renew.extension
+    session = renew.replaces, renew.is_new, renew.is_leaving, renew.extension, renew.lease.terms
     return phases, renew.fits, renew.images, session

@@ -14,7 +14,9 @@ if TYPE_CHECKING:
 
     from muster.membership.topology import Topology
     from muster_protocol.agents.recent_calls import RecentCalls
+    from muster_protocol.base.wire.keepers import KeeperQuery, KeeperReport
     from muster_protocol.programs.exchange import WorkerRenewal
+    from muster_protocol.programs.terms import KeeperAddress
     from muster_protocol.scheduler.changes import ClusterSignal
     from muster_protocol.scheduler.observer import Observer
     from muster_protocol.scheduler.overview import Overview, OverviewRequest
@@ -34,6 +36,9 @@ class LeaderContext(StoreAccess, Protocol):
     def observer(self) -> Observer | None:
         """The heartbeats that the component `hosting` has heard."""
 
+    def ask_keeper(self, keeper: KeeperAddress, query: KeeperQuery) -> None:
+        """Send a query to a keeper. It never waits, and the query may get lost."""
+
 
 class Scheduler(Protocol):
     """The component `balancing`, for the worker of the same host."""
@@ -43,6 +48,9 @@ class Scheduler(Protocol):
 
     def lacks_renewal(self, session: str) -> bool:
         """Whether this node leads, and has had no renewal of this session in its term."""
+
+    def receive_report(self, report: KeeperReport) -> None:
+        """Take a keeper's reply to a query of this node."""
 
     def wake(self) -> None:
         """Decide now, if this node leads."""

@@ -1,8 +1,9 @@
 """Connects the worker of this host with the leader, wherever that is.
 
 The worker sends a renewal of its session, and this component passes it to every voter. Only the
-leader answers, and the reply goes back (`renewal_relay`). For fast failover, the component also
-carries the worker's heartbeats, and observes those of other hosts (`heartbeats`).
+leader answers, and the reply goes back (`renewal_relay`). The component also looks after this
+host's keeper (`keeper_link`). For fast failover without keepers, it carries the worker's
+heartbeats, and observes those of other hosts (`heartbeats`).
 
 This component runs no programs, and keeps no output. It carries queries about them, from any node
 to the leader, or to the host that has the output.
@@ -12,6 +13,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import math
 from collections.abc import AsyncGenerator, Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -28,6 +30,7 @@ from muster.runtime.supervisor import AgentSpec
 from muster.scheduler.code_link import send_code
 from muster.scheduler.heartbeats import Heartbeats
 from muster.scheduler.host_metrics import HostMetrics
+from muster.scheduler.keeper_link import KeeperLink
 from muster.scheduler.names.latest import LatestNames
 from muster.scheduler.renewal_relay import RenewalRelay
 from muster.scheduler.volume_link import VolumeLink
@@ -41,13 +44,21 @@ from muster_protocol.errors import Refused, RemoteError, first_of
 from muster_protocol.limits import FRAME_BYTES_MAX
 from muster_protocol.programs.exchange import (
     EXPIRY_TIMEOUT_S,
+    LEASE_S,
     InstanceState,
     Poke,
     RenewalReply,
     WorkerRenewal,
 )
-from muster_protocol.programs.failover import DaemonNotice, FailoverTime, Fallback
+from muster_protocol.programs.failover import (
+    EXTENDED_TIMEOUT_S,
+    DaemonNotice,
+    FailoverTime,
+    Fallback,
+    timeout_of,
+)
 from muster_protocol.programs.images import ImageLookup
+from muster_protocol.programs.terms import KeeperNotice
 from muster_protocol.scheduler.overview import OVERVIEWS, Overview, OverviewRequest
 from muster_protocol.store.quorum import Standing
 from muster_protocol.types import Address, NodeId, Severity
@@ -85,6 +96,9 @@ election. After this time, the ordinary lease has to do."""
 
 PREPARE_STOP_POLL_INTERVAL_S: Final = 0.02
 
+NOTICE_INTERVAL_S: Final = 10.0
+"""How often the worker gets its keys again, because a message to it may get lost."""
+
 S = TypeVar("S", FrameStream, "PeerConnection")
 
 NO_WORKER: Final = "this host runs no programs: the service muster-worker is not running"
@@ -116,6 +130,11 @@ class WorkerLink(Agent):
         self._to_leader: PeerConnection | None = None
         """Left open for the next query: to greet takes more time than to answer."""
         self.heartbeats = Heartbeats(node, self._acknowledged)
+        self.keeper = KeeperLink(node, self._configure_worker)
+        self._configured: KeeperNotice | None = None
+        self._configured_at = -math.inf
+        """The newest notice for the worker, and when it was sent."""
+        self._renewal_at = -math.inf
         self._relay: RenewalRelay | None = None
         """None without a worker."""
         self._is_restarting = False
@@ -164,6 +183,12 @@ class WorkerLink(Agent):
         """The failover time of this host; None without a worker."""
         return self.renewal.failover if self.renewal is not None else None
 
+    @property
+    def is_leased(self) -> bool:
+        """Whether this host's worker holds a lease. When that lapses, it renews a new session."""
+        is_recent = self.clock.now() < self._renewal_at + LEASE_S
+        return self.renewal is not None and not self.renewal.is_new and is_recent
+
     async def prepare_stop(self, *, is_restart: bool) -> None:
         """Wait until no short lease depends on this daemon. Before a restart, also wait until the
         lease of this host is extended."""
@@ -181,9 +206,12 @@ class WorkerLink(Agent):
         renew = self.renewal
         if renew is None or renew.is_leaving or not self._knows_notices(renew):
             return False
-        if renew.notice != self._notice or renew.failover.timeout_s < EXPIRY_TIMEOUT_S:
+        timeout_s = renew.failover.timeout_s
+        needs_daemon = timeout_s < EXPIRY_TIMEOUT_S and not renew.lease.is_kept
+        if renew.notice != self._notice or needs_daemon:
             return True
-        is_pending = renew.extension.is_wanted and renew.failover.timeout_s <= EXPIRY_TIMEOUT_S
+        is_stored = renew.lease.is_restart_stored or timeout_s >= EXTENDED_TIMEOUT_S
+        is_pending = renew.extension.is_wanted and not is_stored
         return is_pending and self._node.verdict().standing in (Standing.QUORATE, Standing.ELECTING)
 
     async def overview(
@@ -379,6 +407,7 @@ class WorkerLink(Agent):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.names.run)
             nursery.start_soon(self.heartbeats.run)
+            nursery.start_soon(self.keeper.run)
             served = {
                 Purpose.PROGRAM_LOGS: self._serve_logs,
                 Purpose.PROGRAM_DATA: self.data.accept,
@@ -403,6 +432,7 @@ class WorkerLink(Agent):
     async def _relay_renewals(self, worker: FrameStream) -> None:
         """Pass on the worker's renewals and their replies, until it ends."""
         self._relay = RenewalRelay(worker, self)
+        self._configured = None
         self.fell_back_at = self.clock.now()
         try:
             await self._relay.run()
@@ -437,10 +467,31 @@ class WorkerLink(Agent):
         if renew.notice != self._notice and self._knows_notices(renew) and self._relay is not None:
             self._relay.send(self._notice)
 
+    def _configure_worker(self, renew: WorkerRenewal | None = None) -> None:
+        """Give the worker the keys and the failover time."""
+        renew = renew or self.renewal
+        settings = self.keeper.settings
+        if self._relay is None or settings is None or not (renew and renew.knows(features.KEEPERS)):
+            return
+        timeout_s = timeout_of(self._node.config.cluster.failover)
+        assert timeout_s is not None
+        notice = KeeperNotice(settings, timeout_s)
+        now = self.clock.now()
+        if notice != self._configured or now >= self._configured_at + NOTICE_INTERVAL_S:
+            self._configured = notice
+            self._configured_at = now
+            self._relay.send(notice)
+
     def complete(self, renew: WorkerRenewal) -> WorkerRenewal:
         """Take a renewal of the worker. Returns it as it goes to the leader."""
         self._notify_worker(renew)
+        if self._configured is None:
+            self._configure_worker(renew)
         self._report_lapse(renew)
+        self._renewal_at = self.clock.now()
+        store = self._node.store()
+        if store is not None and store.is_disk_hanging(self._renewal_at):
+            renew = msgspec.structs.replace(renew, is_disk_hanging=True)
         if self._notice.is_fast and not self._knows_notices(renew):
             is_old = not renew.knows(features.FAST_FAILOVER)
             fallback = Fallback.OLD_WORKER if is_old else Fallback.OLD_CLUSTER

@@ -44,6 +44,7 @@ from muster_protocol.base.wire.hello import Purpose
 from muster_protocol.base.wire.raft import Configuration, SeatRequest
 from muster_protocol.effects import Effect
 from muster_protocol.errors import OutcomeUnknown, Refused
+from muster_protocol.health.sign_rules import DISK_HANG_S
 from muster_protocol.store import bootstrap
 from muster_protocol.store.commands import Command, Operation, StoreResult, check_operation
 from muster_protocol.store.history import Page, WatchKeys
@@ -513,6 +514,11 @@ class ConsistencyManager(Agent):
         """Whether this node's vote counts. It does not if this node is a learner, or if its journal
         has no seat."""
         return self._seat.is_voter
+
+    def is_disk_hanging(self, now: float) -> bool:
+        """Whether a write to this node's journal has taken more than `DISK_HANG_S` so far."""
+        began_at = self.voter.commits.began_at if self.voter is not None else 0.0
+        return bool(began_at) and now - began_at >= DISK_HANG_S
 
     def leads(self) -> bool:
         """Whether this node is the leader, as far as it knows."""

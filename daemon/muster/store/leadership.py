@@ -16,6 +16,7 @@ import trio
 from muster.store.proposals import PendingChange, ResultOrError
 from muster_protocol.store import commands, reserve
 from muster_protocol.store.raft.events import Role
+from muster_protocol.types import NodeId
 
 if TYPE_CHECKING:
     from muster.base.world import Clock
@@ -45,6 +46,11 @@ class Leadership:
     def is_out_of_reach(self) -> bool:
         """Whether the majority cannot connect to this leader. It then hands over."""
         return self._voter.reach.is_out_of_reach
+
+    @property
+    def voters(self) -> list[NodeId]:
+        """The present voters, the witness included."""
+        return [NodeId(seat.node) for seat in self._voter.core.guard.configuration.voters]
 
     @property
     def is_store_full(self) -> bool:

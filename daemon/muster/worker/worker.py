@@ -45,6 +45,7 @@ from muster.worker.host.host_command import Accounts, Commands
 from muster.worker.host.host_facts import host_facts
 from muster.worker.host.processes import Processes
 from muster.worker.instances import OrderedInstance
+from muster.worker.keeper_socket import KeeperSocket
 from muster.worker.lease import Lease
 from muster.worker.leftovers import FILES, PODMAN_USED
 from muster.worker.load_reports import report_usage
@@ -77,6 +78,7 @@ from muster_protocol.programs.exchange import (
     NewCheck,
     RenewalReply,
     ReplaceMembers,
+    SendBeats,
     SendHeartbeat,
     SendRenewal,
     SendVolumes,
@@ -84,6 +86,7 @@ from muster_protocol.programs.exchange import (
     TryFit,
     WorkerReloaded,
 )
+from muster_protocol.programs.terms import KeeperNotice
 from muster_protocol.worker.machine import WorkerMachine
 
 FLUSH_TIMEOUT_S: Final = 1.0
@@ -156,6 +159,7 @@ class Worker:
             now=clock.now(),
         )
         self.driver = Driver(machine, name="worker", clock=clock, perform=self._perform)
+        self._keepers = KeeperSocket(self.driver.complete, logger)
         self._open_containers(section, environ, cgroups)
         self.volumes = Volumes(
             section, clock=clock, report=self.driver.complete, request_stream=self._request_stream
@@ -275,6 +279,8 @@ class Worker:
         if isinstance(message, RenewalReply):
             self.containers.host_address = message.address
             self._firewall.admit(message.members)
+        elif isinstance(message, KeeperNotice):
+            self._keepers.configure(message.settings)
         self.driver.complete(message)
 
     def _request_stream(self, request: DataStreamWanted | CodeWanted) -> bool:
@@ -287,6 +293,7 @@ class Worker:
             await self._nursery.start(self._environments.run)
             await self._nursery.start(self._fetches.run)
             self._nursery.start_soon(self.driver.run)
+            self._nursery.start_soon(self._keepers.run)
             self._nursery.start_soon(self.logs.run)
             self._nursery.start_soon(self.agents.run)
             self._nursery.start_soon(self._podman.run)
@@ -340,9 +347,13 @@ class Worker:
     def _perform(self, effect: Effect) -> None:
         if isinstance(effect, SendRenewal):
             self._renew(effect)
+            self._held_addresses.refresh_long_lease()
+        elif isinstance(effect, SendBeats):
+            self._keepers.send(effect.beats)
+            self._held_addresses.refresh_short_lease()
         elif isinstance(effect, SendHeartbeat):
             self.server.send_heartbeat(effect.beat)
-            self._held_addresses.refresh()
+            self._held_addresses.refresh_short_lease()
         elif isinstance(effect, LeaseUntil):
             self._set_lease(effect.at)
         elif isinstance(effect, Launch):

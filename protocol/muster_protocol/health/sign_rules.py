@@ -28,6 +28,10 @@ from muster_protocol.errors import UsageError
 from muster_protocol.health.signs import VITAL_SIGNS, format_sign
 from muster_protocol.types import Severity
 
+DISK_HANG_S: Final = 5.0
+"""A sync of the journal that lasts so long is a problem at once. Clients' writes time out after
+twice this time, long before the vital sign `sync` reports it."""
+
 MINUTE = 60.0
 DAY = 86_400.0
 INFO = Severity.INFO

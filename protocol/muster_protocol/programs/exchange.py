@@ -29,6 +29,7 @@ from msgspec.structs import replace
 from muster_protocol.base import features
 from muster_protocol.base.wire.framing import Decoder, encode
 from muster_protocol.base.wire.heartbeats import Heartbeat, HeartbeatAck
+from muster_protocol.base.wire.keepers import LeaseAck, LeaseBeat
 from muster_protocol.effects import Effect
 from muster_protocol.programs.failover import DaemonNotice, FailoverTime
 from muster_protocol.programs.images import ImageLookup, ImageReplies, is_unresolved
@@ -46,11 +47,12 @@ from muster_protocol.programs.records import (
     Wall,
 )
 from muster_protocol.programs.released_reasons import OF_END, OF_HOST, OF_PROBLEM, received
+from muster_protocol.programs.terms import KeeperNotice, LeaseOffer, LeaseReport
 from muster_protocol.store.leases import ASK_TO_STOP_S as ASK_TO_STOP_S
 from muster_protocol.store.leases import EXPIRY_TIMEOUT_S as EXPIRY_TIMEOUT_S
 from muster_protocol.store.leases import KILL_S as KILL_S
 from muster_protocol.store.leases import LEASE_S as LEASE_S
-from muster_protocol.types import HexId, NodeId, UInt
+from muster_protocol.types import Address, HexId, NodeId, UInt
 
 RENEW_INTERVAL_S: Final = 1.0
 IDLE_RENEW_INTERVAL_S: Final = 5.0
@@ -363,6 +365,9 @@ class WorkerRenewal(msgspec.Struct, frozen=True, array_like=True, tag=1):
     failover: FailoverTime = FailoverTime()
     orders_tag: bytes = b""
     """The `RenewalReply.tag` of the orders that this worker has."""
+    lease: LeaseReport = LeaseReport()
+    is_disk_hanging: bool = False
+    """The worker's own daemon adds this, about the disk with its journal."""
 
     @property
     def known_version(self) -> int:
@@ -506,6 +511,8 @@ class RenewalReply(msgspec.Struct, frozen=True, array_like=True, tag=2):
     members: tuple[str, ...] = ()
     """The worker's own daemon adds the IP addresses of all members, which may reach routed ports.
     An earlier worker ignores them."""
+    offer: LeaseOffer | None = None
+    """Set from `features.KEEPERS` on. Without it, a worker asks for no other terms."""
 
 
 class Poke(msgspec.Struct, frozen=True, array_like=True, tag=3):
@@ -529,7 +536,7 @@ class CodeWanted(msgspec.Struct, frozen=True, array_like=True, tag=7):
 
 
 FromWorker = WorkerRenewal | DataStreamWanted | CodeWanted | Heartbeat
-ToWorker = RenewalReply | Poke | DaemonNotice | HeartbeatAck
+ToWorker = RenewalReply | Poke | DaemonNotice | HeartbeatAck | KeeperNotice
 
 MESSAGES: Final[Decoder[FromWorker | ToWorker]] = Decoder(FromWorker | ToWorker)
 
@@ -541,6 +548,12 @@ def digest_of(inputs: object) -> bytes:
 
 
 # --- events of `WorkerMachine` --------------------------------------------------------------------
+
+
+class LeaseAcks(msgspec.Struct, frozen=True):
+    """The authentic replies of keepers that have arrived together."""
+
+    acks: tuple[LeaseAck, ...]
 
 
 class Exited(msgspec.Struct, frozen=True):
@@ -625,6 +638,12 @@ class SendHeartbeat(Effect, msgspec.Struct, frozen=True):
     """Send this heartbeat to every voter."""
 
     beat: Heartbeat
+
+
+class SendBeats(Effect, msgspec.Struct, frozen=True):
+    """Send each of these heartbeats to its keeper. The replies come as `LeaseAcks`."""
+
+    beats: tuple[tuple[Address, LeaseBeat], ...]
 
 
 class Launch(Effect, msgspec.Struct, frozen=True):

@@ -77,6 +77,7 @@ class Code(enum.StrEnum):
     RESULT_UNKNOWN = "result-unknown"
     LEASE_EXPIRED = "lease-expired"
     SESSION_CLOSED = "session-closed"
+    EVICTED = "evicted"
     TIME_LIMIT = "time-limit"
     LOAD_FAILED = "load-failed"
     LOAD_CRASHED = "load-crashed"

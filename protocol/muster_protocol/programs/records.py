@@ -9,6 +9,9 @@ also one that does not know them.
     places/NAME/SLOT     `Allocation`: which worker holds one instance, written by the leader alone
     updates/NAME/SLOT    `Update`: a newer version that this instance got while it ran
     sessions/ID          `WorkerSession`: one lease of one worker, written by the leader alone
+    former-sessions/ID   the same for a former cluster, until its programs resume
+    pauses/failover      `Pause`: an operator has paused failover
+    probe                empty: the leader writes it to see whether commits work
     drains/NODE          `Drain`: an operator wants this host to be empty
     moves/NAME/SLOT      the name of the node to which an operator moves an instance
     history/NAME/N       `Declaration`: one of its last declarations (`history`)
@@ -51,8 +54,10 @@ from typing import Annotated, Any, Final, Generic, Literal, TypeVar
 import msgspec
 
 from muster_protocol.base.wire.framing import Decoder, encode
+from muster_protocol.base.wire.keepers import Eviction
 from muster_protocol.programs.reasons import Cause, Reason
 from muster_protocol.programs.released_reasons import OF_END, received
+from muster_protocol.programs.terms import Terms
 from muster_protocol.types import HexId, MailAddress, UInt
 
 R = TypeVar("R")
@@ -85,6 +90,10 @@ REMOVED: Final = "\0removed/"
 FENCES: Final = "\0fences/"
 CLUSTER: Final = "\0cluster"
 RESUME: Final = "\0resume"
+FORMER_SESSIONS: Final = "\0former-sessions/"
+PAUSES: Final = "\0pauses/"
+PAUSE: Final = f"{PAUSES}failover"
+COMMIT_PROBE: Final = "\0probe"
 
 PROGRAMS_MAX: Final = 1_000
 """Programs in one cluster. The leader goes through all of them several times a second."""
@@ -636,6 +645,9 @@ class InstanceEnd(Record, frozen=True, kw_only=True):
     was_interrupted: bool = False
     """The instance did not end by itself: its host died, or had to stop it."""
     cause: Cause | None = None
+    ran_until: float = 0.0
+    """It cannot have written to its volume after this wall time. 0: a leader granted its lease, so
+    it has ended soon after a leader last saw it."""
 
     @property
     def reason(self) -> Reason:
@@ -756,7 +768,21 @@ class WorkerSession(Record, frozen=True, kw_only=True):
 
     node: HexId
     extension: Extension = Extension()
-    """While it is wanted, every leader waits 30 s for this session (`failover`)."""
+    """While it is wanted, every leader waits 30 s for this session (`worker.earlier_lease`)."""
+    terms: Terms = Terms()
+    eviction: Eviction = Eviction()
+    """The newest one. It and `terms` are stored from `features.KEEPERS` on."""
+
+
+class Pause(Record, frozen=True, kw_only=True):
+    """No program stops for a lost network or quorum until this time. The leader then deletes it."""
+
+    until: Wall
+    duration_s: Seconds
+    by: str = ""
+
+    def left_s(self, wall: float) -> float:
+        return min(max(0.0, self.until - wall), self.duration_s)
 
 
 class Drain(Record, frozen=True, kw_only=True):
@@ -791,6 +817,8 @@ DECODERS: Final[Mapping[str, Decoder[Any]]] = {
     ALLOCATIONS: Decoder(Allocation),
     UPDATES: Decoder(Update),
     SESSIONS: Decoder(WorkerSession),
+    FORMER_SESSIONS: Decoder(WorkerSession),
+    PAUSES: Decoder(Pause),
     DRAINS: Decoder(Drain),
     MOVES: Decoder(str),
     UNDO: Decoder(Program),

@@ -59,6 +59,7 @@ SENTENCES: Final = {
     Code.BLOCKED: "it does not answer: its {what} has run for {seconds} s",
     Code.HOST_LOST: "its host was dead, cut off or too busy",
     Code.RESULT_UNKNOWN: "it was running in the former cluster, so its result is unknown",
+    Code.EVICTED: "the daemon or the disk of its host did not work",
     Code.LEASE_EXPIRED: "the cluster did not renew this host's lease",
     Code.SESSION_CLOSED: "the session of this host was closed",
     Code.TIME_LIMIT: "it ran for longer than its time limit of {limit_s:g} s",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Mapping
+from collections.abc import Mapping
 from typing import Protocol
 
 from muster_protocol.base import features
@@ -26,6 +26,7 @@ from muster_protocol.scheduler.hosts import Hosts
 from muster_protocol.scheduler.placement import Choice
 from muster_protocol.scheduler.replicas import Replicas
 from muster_protocol.scheduler.stored import InstanceKey, StoredPrograms
+from muster_protocol.scheduler.worker_sessions import WorkerSessions
 from muster_protocol.store.commands import Delete, Put
 
 
@@ -53,7 +54,7 @@ class Decision:
         checks: Mapping[str, float],
         missed: Mapping[InstanceKey, ReportedMisses],
         leaving: Mapping[InstanceKey, None],
-        left: Container[str],
+        sessions: WorkerSessions,
         has_clock_jumped: bool,
         may_assign: bool,
         cluster_version: int,
@@ -62,9 +63,8 @@ class Decision:
     ) -> None:
         """`states`: what the workers report, by session and epoch. `checks`, `missed`, `leaving`:
         these results of the previous decision. Workers may not know yet that an instance is
-        leaving. `left`: the sessions that have ended gracefully. `has_clock_jumped`: the wall clock
-        has just been set ahead, so there were no runs to miss. `may_assign`: whether free instances
-        are assigned to hosts."""
+        leaving. `has_clock_jumped`: the wall clock has just been set ahead, so there were no runs
+        to miss. `may_assign`: whether free instances are assigned to hosts."""
         self.stored = stored
         self.hosts = hosts
         self.states = states
@@ -77,6 +77,7 @@ class Decision:
         self.cluster_version = cluster_version
         self.now = now
         self.wall = wall
+        self._sessions = sessions
         self._previous_checks = checks
         self._nodes = dict.fromkeys(entry.record.node for entry in stored.sessions.values())
         """The nodes with a worker, also those that have not reported to this leader yet."""
@@ -104,7 +105,9 @@ class Decision:
         """The instances for whose rollback no other host can keep a snapshot."""
         self.on_trial: dict[str, None] = {}
         """The programs whose rollouts have to be followed."""
-        self.fencing = Fencing(stored.fences, present=self._nodes, left=left, name=hosts.name)
+        self.fencing = Fencing(
+            stored.fences, present=self._nodes, left=sessions.left, name=hosts.name
+        )
 
     def unsettled(self) -> list[str]:
         """The programs for which this decision leaves something to do."""
@@ -160,6 +163,13 @@ class Decision:
     def stored_cause(self, reason: Reason) -> Cause | None:
         """The cause for a record. It is None until all members know that field."""
         return cause_of(reason) if features.CAUSES.in_cluster(self.cluster_version) else None
+
+    def ran_until(self, session: str) -> float:
+        """`InstanceEnd.ran_until` for an instance of this session."""
+        at = self._sessions.ran_until(session, self.stored.sessions, self.now)
+        if at is None or not features.KEEPERS.in_cluster(self.cluster_version):
+            return 0.0
+        return self.wall - (self.now - at)
 
     def signal(
         self, signal_type: str, instance: InstanceKey, allocation: Allocation, **fields: object

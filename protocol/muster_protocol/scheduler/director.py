@@ -20,14 +20,16 @@ from msgspec.structs import replace
 
 from muster_protocol.base import features
 from muster_protocol.programs.exchange import RenewalReply, WorkerRenewal
-from muster_protocol.programs.failover import EXTENDED_TIMEOUT_S
-from muster_protocol.programs.records import CLUSTER, MOVES, SESSIONS, WorkerSession, record_bytes
+from muster_protocol.programs.records import MOVES, PAUSE, SESSIONS, WorkerSession, record_bytes
 from muster_protocol.scheduler.capacity import Shortage
 from muster_protocol.scheduler.changes import ClusterSignal, PlannedChange
 from muster_protocol.scheduler.checks import Checks
 from muster_protocol.scheduler.decision import Decision
+from muster_protocol.scheduler.evictions import Evictions
+from muster_protocol.scheduler.former_cluster import FormerCluster
 from muster_protocol.scheduler.images import Images
 from muster_protocol.scheduler.instances import CLOCK_SKEW_S
+from muster_protocol.scheduler.keeper_queries import KeeperQueries
 from muster_protocol.scheduler.member_updates import stale_updates
 from muster_protocol.scheduler.moves import MoveTracker
 from muster_protocol.scheduler.outcome import Outcome
@@ -79,6 +81,9 @@ class Director:
         self._images = images or Images()
         self._withdrawals = Withdrawals()
         self._survey = Survey(self.worker_sessions, strategy)
+        self._evictions = Evictions(self._survey)
+        self._former = FormerCluster(now=now)
+        self.keeper_queries = KeeperQueries(self.worker_sessions, self._evictions, self._former)
         self.outcome = Outcome()
         self._since = now
         self._decided = now
@@ -160,7 +165,7 @@ class Director:
     ) -> list[PlannedChange]:
         """The next changes. The caller commits them all before it calls this again. `names`: of the
         nodes. `quorate_since`: as in `KnownData`."""
-        changes = self._sessions(stored, now)
+        changes = self._sessions(stored, now) + _ended_pause(stored, wall)
         if wall - self.outcome.wall - (now - self._decided) > CLOCK_SKEW_S:
             self._clock_jumped = now
         self._decided = now
@@ -169,7 +174,7 @@ class Director:
         pending = self._pending.select(stored, self.worker_sessions.changed, shared)
         self.worker_sessions.changed = {}
         hosts = self._survey.hosts(stored, names, self.outcome, pending)
-        states = self._survey.states(pending)
+        states = self._survey.states(pending, self._evictions.ended(stored, now=now))
         self._replicas.bind(pending, hosts)
         changes += self._replicas.follow(names, quorate_since=quorate_since, now=now, wall=wall)
         self._rebalancing.add_loads(hosts, now=now)
@@ -184,7 +189,7 @@ class Director:
             checks=self._checks.since,
             missed=self.outcome.missed,
             leaving=self.outcome.leaving,
-            left=self.worker_sessions.left,
+            sessions=self.worker_sessions,
             has_clock_jumped=now - self._clock_jumped < CLOCK_JUMP_QUIET_S,
             may_assign=may_assign,
             cluster_version=self._trials.cluster_version(),
@@ -193,6 +198,7 @@ class Director:
         )
         plan = Plan(decision)
         plan.make()
+        changes += self._evictions.decide(stored, decision)
         changes += self._trials.decide(decision) + stale_rollouts(stored)
         duplicated = self._new_duplicates(decision)
         changes += self._tracker.cancel_overdue(pending, hosts, decision.notes, now=now)
@@ -257,6 +263,7 @@ class Director:
     def _outcome(self, decision: Decision, stored: StoredPrograms) -> Outcome:
         return Outcome(
             wall=decision.wall,
+            former_hosts=tuple(self._former.living) if stored.is_held else (),
             to_fence=decision.fencing.overdue(self.worker_sessions.timeouts, decision.wall),
             notes=decision.notes,
             refused=decision.refused,
@@ -315,24 +322,17 @@ class Director:
         return self.outcome.shortages
 
     def _sessions(self, stored: StoredPrograms, now: float) -> list[PlannedChange]:
-        """Close and open sessions.
-
-        None opens while the programs are on hold, and those of the former cluster get no reply. So
-        after `EXTENDED_TIMEOUT_S` nothing of that cluster runs any more, and this one may begin.
-        The ordinary timeout would not do, because this store may lack the newest extensions.
-        """
+        """Close, open and change sessions. None opens while the programs are on hold, and those of
+        the former cluster get no reply."""
         sessions = stored.sessions
-        closing = self.worker_sessions.to_close(sessions, now)
+        closing = self.worker_sessions.to_close(stored, now)
         opening = self.worker_sessions.to_open(sessions)
         self.worker_sessions.forget(sessions, now)
         changes = [
             PlannedChange(Delete(SESSIONS + each, sessions[each].revision)) for each in closing
         ]
         if stored.is_held:
-            # The programs of a recovered or restored cluster, and `muster resume` has been given.
-            if stored.may_resume and not sessions and now - self._since >= EXTENDED_TIMEOUT_S:
-                changes.append(PlannedChange(Put(CLUSTER, stored.cluster.encode())))
-            return changes
+            return self._former.decide(stored, now=now) + changes
         for session, node in opening:
             record = record_bytes(WorkerSession(node=node))
             changes.append(PlannedChange(Put(SESSIONS + session, record, expected=0)))
@@ -364,6 +364,14 @@ class Director:
         ]
         cluster = stored.cluster, stored.home, stored.may_resume, self._trials.are_on
         return hosts, cluster, stored.sessions, stored.drains, stored.fences, dict(names)
+
+
+def _ended_pause(stored: StoredPrograms, wall: float) -> list[PlannedChange]:
+    """Delete a pause that is over, or that a former cluster has made."""
+    pause = stored.pause
+    if pause is None or (pause.record.left_s(wall) and not stored.is_held):
+        return []
+    return [PlannedChange(Delete(PAUSE, pause.revision))]
 
 
 def _duplicate_signal(

@@ -153,6 +153,8 @@ class MoveTracker:
     def _why(
         self, instance: InstanceKey, node: str, stored: StoredPrograms, hosts: Hosts
     ) -> Reason:
+        if stored.is_evicted(stored.allocations[instance]):
+            return say(Code.EVICTED)
         if instance in stored.moves:
             return Plain(self.reasons.pop(instance, "")) or say(Code.MOVED_BY_OPERATOR)
         if hosts.drains(node):

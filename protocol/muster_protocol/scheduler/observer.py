@@ -1,4 +1,4 @@
-"""A voter's side of fast failover: proves that a short lease has ended. See `programs.failover`.
+"""A voter's side of fast failover without keepers (`worker.earlier_lease`): the proof of its end.
 
 1. A voter records each heartbeat before it acknowledges it.
 2. It waits until the timeout of the newest heartbeat that it knows has passed, and only **then**

@@ -22,12 +22,15 @@ from muster_protocol.programs.records import (
     Allocation,
     Fence,
     NewestReplica,
+    Pause,
     Program,
     ProgramName,
     Route,
+    StoredRecord,
 )
 from muster_protocol.programs.released_reasons import OF_HOST, OF_NOTE, received
 from muster_protocol.programs.rollouts import Failure
+from muster_protocol.programs.terms import LeaseReport, Terms
 from muster_protocol.programs.wording import say
 from muster_protocol.programs.workloads import is_agent
 from muster_protocol.scheduler import gpus
@@ -126,6 +129,26 @@ class HostView(msgspec.Struct, frozen=True, array_like=True):
     shortage: Shortage | None = None
     gpus: tuple[Gpu, ...] = ()
     failover: FailoverTime = FailoverTime()
+
+
+class LeaseView(msgspec.Struct, frozen=True, array_like=True):
+    """One open session, also if its host does not report."""
+
+    node: NodeId
+    session: str
+    terms: Terms
+    """The stored ones."""
+    unanswered_s: float = 0.0
+    """How long this leader has not replied to it."""
+    report: LeaseReport | None = None
+    """From its newest renewal; None if this leader has had none."""
+    is_old_worker: bool = False
+    """Its release knows no keepers, and no pause."""
+    is_alive: bool | None = None
+    """Whether a keeper hears it. None if none has reported lately, as while the worker renews."""
+    is_disk_hanging: bool = False
+    evicted: tuple[UInt, ...] = ()
+    """The epochs of its newest eviction."""
 
 
 class DataView(msgspec.Struct, frozen=True, array_like=True):
@@ -237,6 +260,10 @@ class Overview(msgspec.Struct, frozen=True, array_like=True, tag=5):
     ingress: IngressReport = IngressReport()
     leased: tuple[NodeId, ...] = ()
     """For `OverviewRequest.routes`: the nodes that have an open session."""
+    leases: tuple[LeaseView, ...] = ()
+    pause: StoredRecord[Pause] | None = None
+    former_hosts: tuple[NodeId, ...] = ()
+    """While the programs are on hold: the hosts that still run those of the former cluster."""
 
 
 OVERVIEWS: Final[Decoder[Overview]] = Decoder(Overview)

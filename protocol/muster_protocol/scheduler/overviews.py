@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping
 
 import msgspec
 
+from muster_protocol.base import features
 from muster_protocol.programs.records import STATES, Allocation
 from muster_protocol.scheduler.backends import only_routed, route_views
 from muster_protocol.scheduler.checks import Checks
@@ -26,6 +27,7 @@ from muster_protocol.scheduler.overview import (
     ChoiceView,
     HostView,
     InstanceView,
+    LeaseView,
     NamedProgram,
     Overview,
     OverviewRequest,
@@ -75,7 +77,7 @@ class Overviews(msgspec.Struct, frozen=True):
         # If a program, a drain or a host's reply has changed since the newest decision, what that
         # decision found about refused instances may be wrong by now.
         is_current = self.survey.refusal_facts(stored) == outcome.refused_on
-        is_complete = stored.sessions.keys() <= self.survey.sessions.workers.keys()
+        is_complete = self.survey.sessions.has_heard_all(stored.sessions)
         refused = outcome.refused if is_current and is_complete else ()
         notes = outcome.notes
         if is_complete:  # a new leader waits
@@ -118,6 +120,25 @@ class Overviews(msgspec.Struct, frozen=True):
             images=self.images.request(ask.images, now=now),
             image_problems=self.images.problems(),
             routes=self._routes(stored, outcome),
+            leases=tuple(self._lease(session, stored, now) for session in stored.sessions),
+            pause=stored.pause,
+            former_hosts=outcome.former_hosts,
+        )
+
+    def _lease(self, session: str, stored: StoredPrograms, now: float) -> LeaseView:
+        sessions = self.survey.sessions
+        record = stored.sessions[session].record
+        worker = sessions.workers.get(session)
+        return LeaseView(
+            node=NodeId(record.node),
+            session=session,
+            terms=record.terms,
+            unanswered_s=sessions.unanswered_s(session, now),
+            report=worker.renew.lease if worker is not None else None,
+            is_old_worker=worker is not None and not worker.renew.knows(features.KEEPERS),
+            is_alive=sessions.reports.of(session).is_alive(now),
+            is_disk_hanging=sessions.is_hanging(session),
+            evicted=record.eviction.epochs,
         )
 
     def _named_programs(self, stored: StoredPrograms, outcome: Outcome) -> dict[str, NamedProgram]:

@@ -136,7 +136,11 @@ class Plan:
             self._end(instance, entry, None)  # its worker is unresponsive, or has left
         elif state is not None and state.phase is Phase.ENDED:
             self._end(instance, entry, state)
-        elif instance not in self._wanted or self._must_leave(instance, allocation):
+        elif (
+            instance not in self._wanted
+            or self._stored.is_evicted(entry)
+            or self._must_leave(instance, allocation)
+        ):
             self._decision.leaving[instance] = None
         else:
             for constraint in self._constraints[instance[0]]:
@@ -163,6 +167,8 @@ class Plan:
         reason = state.reason if state is not None else say(Code.HOST_LOST)
         if state is None and self._stored.is_held and kind.program.task.once:
             reason = say(Code.RESULT_UNKNOWN)
+        if state is not None and state.was_asked_to_stop and self._stored.is_evicted(entry):
+            reason = say(Code.EVICTED)
         ended = InstanceEnd(
             node=allocation.node,
             epoch=entry.revision,
@@ -171,6 +177,7 @@ class Plan:
             cause=decision.stored_cause(reason),
             wall=decision.wall,
             was_interrupted=state is None or state.was_asked_to_stop,
+            ran_until=decision.ran_until(allocation.session) if allocation.origin else 0.0,
         )
         after = kind.freed(allocation, ended, lived_s=state.age_s if state is not None else None)
         lost_session = allocation.session if state is None else ""

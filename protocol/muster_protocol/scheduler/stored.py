@@ -29,7 +29,10 @@ from muster_protocol.programs.records import (
     DECODERS,
     DRAINS,
     FENCES,
+    FORMER_SESSIONS,
     MOVES,
+    PAUSE,
+    PAUSES,
     PROGRAMS,
     RESUME,
     ROLLOUTS,
@@ -40,6 +43,7 @@ from muster_protocol.programs.records import (
     Drain,
     Fence,
     NewestReplica,
+    Pause,
     Program,
     StoredRecord,
     Update,
@@ -80,6 +84,8 @@ class StoredPrograms(msgspec.Struct, frozen=True):
     rollouts: Mapping[str, StoredRecord[Rollout]] = {}
     updates: Mapping[InstanceKey, StoredRecord[Update]] = {}
     """They are applied to `allocations` already."""
+    former_sessions: Mapping[str, StoredRecord[WorkerSession]] = {}
+    pause: StoredRecord[Pause] | None = None
 
     @property
     def is_held(self) -> bool:
@@ -91,6 +97,11 @@ class StoredPrograms(msgspec.Struct, frozen=True):
         """The stored rollout of a program. It may be that of an earlier version."""
         entry = self.rollouts.get(name)
         return entry.record if entry is not None else None
+
+    def is_evicted(self, entry: StoredRecord[Allocation]) -> bool:
+        """Whether this instance has to leave a host in trouble (`evictions`)."""
+        session = self.sessions.get(entry.record.session)
+        return session is not None and entry.revision in session.record.eviction.epochs
 
     def is_gated(self, instance: InstanceKey) -> bool:
         """Whether the newest start of an instance is provisional (`programs.rollouts`)."""
@@ -154,6 +165,8 @@ class StoredReader:
             data=listings[DATA].entries,
             fences=listings[FENCES].entries,
             rollouts=listings[ROLLOUTS].entries,
+            former_sessions=listings[FORMER_SESSIONS].entries,
+            pause=listings[PAUSES].entries.get(PAUSE.removeprefix(PAUSES)),
         )
         return self._stored
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 
-from muster_protocol.programs.exchange import InstanceState
+from muster_protocol.programs.exchange import InstanceState, Phase
 from muster_protocol.scheduler.capacity import MemoryHistory
 from muster_protocol.scheduler.held import HeldInstances
 from muster_protocol.scheduler.hosts import Hosts
@@ -40,13 +40,18 @@ class Survey:
 
     def open_workers(self, stored: StoredPrograms) -> Mapping[str, ReportedWorker]:
         """The workers that may get instances, by session. The first renewal of a session may come
-        after an earlier leader has closed it. Only a worker that lives renews again."""
+        after an earlier leader has closed it. Only a worker that lives renews again. What is
+        evicted from a hanging disk must not return to it."""
         return {
             session: worker
             for session, worker in self.sessions.workers.items()
             if session in stored.sessions
             and not worker.renew.is_new
             and self.sessions.may_answer(session)
+            and session not in self.sessions.silent
+            and not (
+                worker.renew.is_disk_hanging and stored.sessions[session].record.eviction.number
+            )
         }
 
     def hosts(
@@ -74,15 +79,21 @@ class Survey:
             ports=PortUsage(self._ports, outcome.port_targets),
         )
 
-    def states(self, stored: StoredPrograms) -> Mapping[tuple[str, int], InstanceState]:
+    def states(
+        self, stored: StoredPrograms, evicted: Container[int] = ()
+    ) -> Mapping[tuple[str, int], InstanceState]:
         """The workers' reports about these instances, by session and epoch. A session that is about
         to be closed counts, too: the last renewal of a worker reports how its instances have
-        ended."""
+        ended. `evicted`: the epochs whose end the keepers have reported."""
         states = {}
-        for entry in stored.allocations.values():
+        for instance, entry in stored.allocations.items():
             session = entry.record.session
             epoch = entry.revision
             worker = self.sessions.workers.get(session) if session in stored.sessions else None
-            if worker is not None and epoch in worker.states:
-                states[session, epoch] = worker.states[epoch]
+            state = worker.states.get(epoch) if worker is not None else None
+            if epoch in evicted and (state is None or state.phase is not Phase.ENDED):
+                age_s = state.age_s if state is not None else 0.0
+                state = InstanceState(*instance, epoch, Phase.ENDED, age_s, was_asked_to_stop=True)
+            if state is not None:
+                states[session, epoch] = state
         return states

@@ -66,7 +66,7 @@ class Outline(msgspec.Struct, frozen=True):
     sends: list[tuple[str, DataOrder | None]]
     lookups: tuple[ImageLookup, ...]
     session_revision: int
-    """With this, the worker hears of its extension at once."""
+    """With this, the worker hears at once of its terms, its extension and a pause."""
     has_side: bool
     """The orders of groups name their side members."""
 
@@ -110,7 +110,9 @@ class Orders(msgspec.Struct, frozen=True):
             (name, each.order if each.node == worker.node else None)
             for name, each in outcome.hand_overs.items()
         ]
-        revision = stored.sessions[session].revision
+        revision = stored.sessions[session].revision + (
+            stored.pause.revision if stored.pause else 0
+        )
         lookups = self.images.of(worker)
         has_side = features.SIDE_MEMBERS.in_cluster(self.cluster_version())
         has_side &= worker.renew.knows(features.SIDE_MEMBERS)

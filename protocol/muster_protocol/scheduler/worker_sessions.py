@@ -1,11 +1,13 @@
 """The sessions of workers at the leader: which are renewed, which open, and which have to close.
 
 A program must never run twice, so the leader takes nothing from a worker that may still run it. A
-session is a lease, and `store.leases` has the rules by which it ends.
+session whose terms name keepers ends by their proof (`keeper_reports`). Any other one is a lease
+of the leader, and `store.leases` has the rules by which it ends.
 
 A session is closed at once if its worker has seen that no process is left: when it names the
 session in `replaces`, or when it is leaving and all of its instances have ended. It is also
-closed once the observers have proved that its short lease has ended (`observer`).
+closed once the observers have proved that its short lease has ended (`observer`), or an operator
+has confirmed that its host is off.
 
 While a session's record has an extension, the timeout is `EXTENDED_TIMEOUT_S`. Only a request with
 a higher number changes that record, and replies show the record, not the request. So the worker
@@ -24,12 +26,15 @@ from typing import Final
 import msgspec
 
 from muster_protocol.programs.exchange import Fit, HostData, InstanceState, Phase, WorkerRenewal
-from muster_protocol.programs.failover import EXTENDED_TIMEOUT_S
+from muster_protocol.programs.failover import EXTENDED_TIMEOUT_S, HEARTBEAT_INTERVAL_S
 from muster_protocol.programs.images import HostImage, ImageLookup
 from muster_protocol.programs.orders import RecentOrders
 from muster_protocol.programs.reasons import Code, code_of
 from muster_protocol.programs.records import StoredRecord, WorkerSession
+from muster_protocol.programs.terms import Terms
+from muster_protocol.scheduler.keeper_reports import KeeperReports
 from muster_protocol.scheduler.observer import Observer
+from muster_protocol.scheduler.stored import StoredPrograms
 from muster_protocol.store.leases import EXPIRY_TIMEOUT_S, LeaseExpiry
 from muster_protocol.types import NodeId
 
@@ -41,6 +46,9 @@ take another 10 s until it reads them (`COMMIT_TIMEOUT_S` of `scheduler.leader`)
 CHECK_AHEAD_S: Final = 4.0
 """So long before the timeout of a session, other hosts check its programs. They can then start
 them at once, also agents with slow imports."""
+
+OVERDUE_AFTER_S: Final = EXPIRY_TIMEOUT_S - CHECK_AHEAD_S
+"""Even an idle worker renews sooner. After this time, the leader asks the keepers about it."""
 
 
 class HostFits:
@@ -99,7 +107,8 @@ def _phase(state: InstanceState | None) -> Phase | None:
 
 
 def _timeout_s(record: WorkerSession) -> float:
-    return EXTENDED_TIMEOUT_S if record.extension.is_wanted else EXPIRY_TIMEOUT_S
+    """The timeout of a lease that the leader grants."""
+    return max(record.terms.timeout_s, EXTENDED_TIMEOUT_S if record.extension.is_wanted else 0.0)
 
 
 class WorkerSessions:
@@ -113,6 +122,11 @@ class WorkerSessions:
         """Those that ended gracefully, in the last `LATE_RENEWAL_S`."""
         self.timeouts: dict[str, float] = {}
         """For each node, the timeout after which this leader has last closed a session of it."""
+        self.reports = KeeperReports()
+        self.silent: dict[str, None] = {}
+        """The open sessions that have had no reply for the ordinary timeout. They get nothing."""
+        self._ended_at: dict[str, float | None] = {}
+        """The results of `ran_until` for the sessions that this leader has closed."""
         self._expiry = LeaseExpiry(now=now)
         self._suspects: list[str] = []
         """The sessions whose short lease is about to end."""
@@ -144,6 +158,39 @@ class WorkerSessions:
     def answered(self, session: str, now: float) -> None:
         """A reply leaves now, and extends the session."""
         self._expiry.answered(session, now)
+        self.silent.pop(session, None)
+
+    def unanswered_s(self, session: str, now: float) -> float:
+        """For how long no leader has replied to this session, at least."""
+        return self._expiry.unanswered_s(session, now)
+
+    def is_hanging(self, session: str) -> bool:
+        """Whether the newest renewal of this session says that its host's disk hangs."""
+        return session in self.workers and self.workers[session].renew.is_disk_hanging
+
+    def has_heard_all(self, stored: Iterable[str]) -> bool:
+        """Whether each session has reported to this leader, or has had its time for that."""
+        return all(session in self.workers or session in self.silent for session in stored)
+
+    def query_at(self, session: str, terms: Terms, now: float) -> float:
+        """When to ask the keepers about a session, unless it renews before."""
+        due_at = self.reports.of(session).due_at
+        if session not in self.workers:
+            return due_at
+        wait_s = min(OVERDUE_AFTER_S, terms.timeout_s / 2)
+        heard_at = now - self.unanswered_s(session, now)
+        if now < heard_at + OVERDUE_AFTER_S:  # an idle worker under a short lease
+            heard_at = max(heard_at, self.reports.of(session).heard_at)
+        return max(due_at, heard_at + wait_s)
+
+    def ran_until(
+        self, session: str, stored: Mapping[str, StoredRecord[WorkerSession]], now: float
+    ) -> float | None:
+        """When an instance of this session, which has ended, can last have run. None if the session
+        has only had the ordinary terms, under which nothing runs long without a leader."""
+        if session in stored:
+            return now if stored[session].record.terms.number else None
+        return self._ended_at.get(session, now)
 
     def observe(
         self, observer: Observer, stored: Mapping[str, StoredRecord[WorkerSession]], now: float
@@ -159,9 +206,15 @@ class WorkerSessions:
         return [
             session
             for session, entry in stored.items()
-            if session in self._suspects
-            or self._expiry.unanswered_s(session, now) >= _timeout_s(entry.record) - CHECK_AHEAD_S
+            if session in self._suspects or self._is_near_end(session, entry.record, now)
         ]
+
+    def _is_near_end(self, session: str, record: WorkerSession, now: float) -> bool:
+        if not record.terms.keepers:
+            return self.unanswered_s(session, now) >= _timeout_s(record) - CHECK_AHEAD_S
+        timeout_s = record.terms.timeout_s
+        silent_s = self.reports.of(session).silent_s(now) or 0.0
+        return silent_s >= max(timeout_s / 2, timeout_s - CHECK_AHEAD_S) - HEARTBEAT_INTERVAL_S
 
     def _time_out(self, session: str, record: WorkerSession, timeout_s: float) -> None:
         if self.may_answer(session):
@@ -171,20 +224,29 @@ class WorkerSessions:
     def to_change(
         self, stored: Mapping[str, StoredRecord[WorkerSession]]
     ) -> list[tuple[str, WorkerSession]]:
-        """The sessions that ask for an extension or withdraw it, each with its new record."""
-        return [
-            (session, msgspec.structs.replace(entry.record, extension=worker.renew.extension))
-            for session, entry in stored.items()
-            if (worker := self.workers.get(session)) is not None
-            and worker.renew.extension.number > entry.record.extension.number
-            and self.may_answer(session)
-        ]
-
-    def to_close(self, stored: Mapping[str, StoredRecord[WorkerSession]], now: float) -> list[str]:
-        """The stored sessions to close. From now on, none of them gets a reply."""
+        """The sessions that ask for other terms or another extension, with their new records."""
+        changed = []
         for session, entry in stored.items():
-            if self._expiry.unanswered_s(session, now) >= _timeout_s(entry.record):
-                self._time_out(session, entry.record, _timeout_s(entry.record))
+            worker = self.workers.get(session)
+            if worker is None or not self.may_answer(session):
+                continue
+            record = entry.record
+            if worker.renew.extension.number > record.extension.number:
+                record = msgspec.structs.replace(record, extension=worker.renew.extension)
+            if worker.renew.lease.terms.number > record.terms.number:
+                record = msgspec.structs.replace(record, terms=worker.renew.lease.terms)
+            if record is not entry.record:
+                changed.append((session, record))
+        return changed
+
+    def to_close(self, records: StoredPrograms, now: float) -> list[str]:
+        """The stored sessions to close. From now on, none of them gets a reply."""
+        stored = records.sessions
+        self.silent = {}
+        for session, entry in stored.items():
+            self._end_if_over(session, entry.record, records, now)
+            if entry.record.terms.number and self.unanswered_s(session, now) >= EXPIRY_TIMEOUT_S:
+                self.silent[session] = None
         for session, worker in self.workers.items():
             if worker.has_left:
                 self._expiry.end([session])
@@ -193,7 +255,28 @@ class WorkerSessions:
             # instances.
             replaced = worker.renew.replaces
             self._expiry.end(old for old in replaced if self._is_of(worker.node, old, stored))
-        return [session for session in self._expiry.ending if session in stored]
+        closing = [session for session in self._expiry.ending if session in stored]
+        for session in closing:
+            self._ended_at.setdefault(session, self.ran_until(session, stored, now))
+        return closing
+
+    def _end_if_over(
+        self, session: str, record: WorkerSession, records: StoredPrograms, now: float
+    ) -> None:
+        terms = record.terms
+        fence = records.fences.get(record.node)
+        unanswered_s = self.unanswered_s(session, now)
+        if fence is not None and fence.record.session == session and not fence.record.why:
+            self._time_out(session, record, unanswered_s)
+        elif records.is_held and terms.number:  # `former_cluster` decides when anything starts
+            if unanswered_s >= EXPIRY_TIMEOUT_S:
+                self._time_out(session, record, EXPIRY_TIMEOUT_S)
+        elif terms.keepers:
+            if (reports := self.reports.of(session)).proven == terms:
+                self._ended_at.setdefault(session, reports.ended_at)
+                self._time_out(session, record, terms.timeout_s)
+        elif unanswered_s >= _timeout_s(record):
+            self._time_out(session, record, _timeout_s(record))
 
     def to_open(
         self, stored: Mapping[str, StoredRecord[WorkerSession]]
@@ -222,6 +305,12 @@ class WorkerSessions:
         self.left = {
             each: None for each in self.left if each in open_sessions or each in self._closed
         }
+        self._ended_at = {
+            key: at
+            for key, at in self._ended_at.items()
+            if key in open_sessions or key in self._closed
+        }
+        self.reports.forget(open_sessions)
         self._expiry.forget(open_sessions | self.workers.keys() | self._closed.keys())
 
     def _is_of(

@@ -183,8 +183,8 @@ def _was_stopped(allocation: Allocation, origin: Origin) -> bool:
     ended = allocation.ended
     if ended is None or ended.epoch != origin.before.term or ended.code is None:
         return False
-    has_lost_lease = code_of(ended.reason) in (Code.LEASE_EXPIRED, Code.SESSION_CLOSED)
-    return ended.was_interrupted and not has_lost_lease
+    failovers = Code.LEASE_EXPIRED, Code.SESSION_CLOSED, Code.EVICTED
+    return ended.was_interrupted and code_of(ended.reason) not in failovers
 
 
 def _as_chosen(rules: DataRules, ended: Origin, known: KnownData) -> DataChoice:
@@ -310,7 +310,9 @@ def _ended(allocation: Allocation, known: KnownData) -> Origin:
             use_wall=0.0 if origin.is_told else origin.use_wall,  # that choice still counts
         )
     until = ended.wall
-    if newest.term == ended.epoch:  # after a power cut, the old session is closed much later
+    if ended.ran_until:  # a former cluster may have run it until this one resumed
+        until = ended.ran_until if origin.cluster == known.cluster else known.wall
+    elif newest.term == ended.epoch:  # after a power cut, the old session is closed much later
         until = min(until, newest.seen + SEEN_INTERVAL_S + EXTENDED_TIMEOUT_S)
     return replace(origin, before=VolumeVersion(ended.epoch, LIVE), node=ended.node, until=until)
 

@@ -1,122 +1,247 @@
-"""When the session of a worker ends: with its ordinary, extended or short lease.
+"""When the session of a worker ends. `programs.failover` has the rules.
 
-`programs.failover` explains the three. All times are those of the host's clock that also runs
-during suspension.
+All times are those of the host's clock that also runs during suspension. After each call that
+changes this lease, set the kernel's timer to `ends_at` before the next renewal leaves: that renewal
+may ask for shorter terms.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import Final
+from typing import Final, NamedTuple
 
 from muster_protocol.base.wire.heartbeats import Heartbeat
+from muster_protocol.base.wire.keepers import EvictionProgress, LeaseAck, LeaseBeat
+from muster_protocol.programs.exchange import IDLE_RENEW_INTERVAL_S, RENEW_INTERVAL_S
 from muster_protocol.programs.failover import (
-    EXTENDED_LEASE_S,
-    EXTENDED_TIMEOUT_S,
     FAST_TIMEOUT_S,
-    OBSERVERS_MIN,
+    HEARTBEAT_INTERVAL_S,
     SHORT_LEASE_S,
+    SLOW_AFTER_S,
     UNIT_TIMEOUT_S,
     DaemonNotice,
     FailoverTime,
     Fallback,
 )
 from muster_protocol.programs.records import Extension, Task
-from muster_protocol.store.leases import ASK_TO_STOP_S, EXPIRY_TIMEOUT_S, KILL_S, LEASE_S
-from muster_protocol.worker.short_lease import ShortLease
+from muster_protocol.programs.terms import KeeperNotice, LeaseOffer, LeaseReport, Terms
+from muster_protocol.store.leases import ASK_TO_STOP_S, KILL_S, LEASE_S
+from muster_protocol.types import Address
+from muster_protocol.worker.earlier_lease import EarlierLease
+from muster_protocol.worker.keeper_contacts import KeeperContacts
+from muster_protocol.worker.wanted_terms import WantedTerms
 
 SHORT_ASK_TO_STOP_S: Final = 1.6
 SHORT_KILL_S: Final = 1.85
 """The ages of a short lease at which its programs are asked to stop, and killed."""
 
-PROMPT_REPLY_S: Final = 1.0
-"""The extended lease ends with a reply that has taken less than this. A slower one shows that the
-new daemon is not ready for the ordinary lease yet."""
-
 UNIT_START_S: Final = 5.0
 """How long the timeout for units applies to a unit that waits for its start."""
+
+ASK_MARGIN_S: Final = 1.0
+"""The worker asks only for terms under which its programs could run for so long already."""
+
+
+class _End(NamedTuple):
+    """When instances are asked to stop, when they are killed, and when the lease is over."""
+
+    stop_at: float
+    kill_at: float
+    ends_at: float
+
+
+def _end(at: float, *, is_short: bool = False) -> _End:
+    if is_short:
+        since = at - SHORT_LEASE_S
+        return _End(since + SHORT_ASK_TO_STOP_S, since + SHORT_KILL_S, at)
+    return _End(at - (LEASE_S - ASK_TO_STOP_S), at - (LEASE_S - KILL_S), at)
 
 
 class SessionLease:
     """The lease of one session."""
 
     def __init__(
-        self, session: str, notice: DaemonNotice, may_escape: Callable[[Task], bool]
+        self,
+        session: str,
+        notice: DaemonNotice,
+        may_escape: Callable[[Task], bool],
+        keeper_notice: KeeperNotice | None = None,
     ) -> None:
         """`may_escape`: whether processes of a task can leave their control group. Like a unit,
         they would not die with the worker."""
         self._may_escape = may_escape
-        self.notice = notice
-        self.extension = Extension()
-        """The worker asks for this extension in each renewal."""
-        self.short = ShortLease(session)
+        self.earlier = EarlierLease(session, notice)
         self.renewed_at: float | None = None
         """When the newest answered renewal was sent. None before the first reply."""
-        self._length_s = LEASE_S
+        self.obeyed = [Terms()]
+        """All terms that the session's record has, or may still get. The newest come last."""
+        self.is_abandoned = False
+        """This host belongs to another cluster now. Nothing extends the lease any more."""
+        self.keeper_notice: KeeperNotice | None = None
+        self._end = _end(math.inf)
+        """The earliest end under any of the obeyed terms."""
+        self._contacts = KeeperContacts(session)
+        self._wanted = WantedTerms(self._contacts)
+        self._has_offer = False
+        self._is_behind = False
+        """No majority had acknowledged the heartbeat before the newest one in time."""
+        self._wish = Terms()
+        """The terms for which a renewal was last sent early."""
         self._units: dict[int, None] = {}
         """The running instances that have a systemd unit, or may escape."""
         self._unit_waits_until = -math.inf
+        if keeper_notice is not None:
+            self._configure(keeper_notice)
 
     # --- the end ------------------------------------------------------------------------------
 
     @property
     def stop_at(self) -> float:
-        """When instances are asked to stop. This and the next two need `renewed_at`."""
-        return self._before_end(LEASE_S - ASK_TO_STOP_S, SHORT_LEASE_S - SHORT_ASK_TO_STOP_S)
+        short_at = self.earlier.short.ends_at - (SHORT_LEASE_S - SHORT_ASK_TO_STOP_S)
+        return min(self._end.stop_at, short_at)
 
     @property
     def kill_at(self) -> float:
-        return self._before_end(LEASE_S - KILL_S, SHORT_LEASE_S - SHORT_KILL_S)
+        return min(self._end.kill_at, self.earlier.short.ends_at - (SHORT_LEASE_S - SHORT_KILL_S))
 
     @property
     def ends_at(self) -> float:
-        return self._before_end(0.0, 0.0)
+        return min(self._end.ends_at, self.earlier.short.ends_at)
 
-    def _before_end(self, ordinary_s: float, short_s: float) -> float:
+    def is_final(self, now: float) -> bool:
+        """Whether nothing may extend the lease. Keepers may have proved its end already, whereas a
+        leader that replies has not counted it as over."""
+        has_keepers = now >= self.ends_at and any(each.keepers for each in self.obeyed)
+        return has_keepers or self.is_abandoned
+
+    def _granted_at(self, terms: Terms) -> float:
         assert self.renewed_at is not None
-        return min(self.renewed_at + (self._length_s - ordinary_s), self.short.ends_at - short_s)
+        return self._contacts.granted_at(terms.keepers) if terms.keepers else self.renewed_at
+
+    def _end_under(self, terms: Terms) -> _End:
+        granted_at = self._granted_at(terms)
+        at = granted_at + terms.length_s
+        if terms.pause:
+            at = min(at, max(granted_at, self._wanted.paused_until) + self._wanted.ordinary_s)
+        if not terms.keepers:
+            at = max(at, self.earlier.extended_until)
+        return _end(at, is_short=terms.length_s < LEASE_S)
+
+    def _update_end(self) -> None:
+        ends = [self._end_under(terms) for terms in self.obeyed]
+        self._end = _End(*map(min, *ends)) if len(ends) > 1 else ends[0]
 
     def why_lapsing(self, now: float) -> str:
         """For the log, once `stop_at` has passed."""
-        assert self.renewed_at is not None
-        if self.ends_at < self.short.ends_at:
-            return f"no leader has renewed this host's lease for {now - self.renewed_at:.1f} s"
-        silent_s = now - self.short.ends_at + SHORT_LEASE_S
-        return f"no voter has acknowledged this host's heartbeats for {silent_s:.1f} s"
+        if self.is_abandoned:
+            return "this host has joined another cluster, or has another identity"
+        if self.earlier.short.ends_at <= self._end.ends_at:
+            silent_s = now - self.earlier.short.ends_at + SHORT_LEASE_S
+            return f"no voter has acknowledged this host's heartbeats for {silent_s:.1f} s"
+        terms = min(self.obeyed, key=self._end_under)
+        who = "majority of the keepers" if terms.keepers else "leader"
+        return f"no {who} has renewed this host's lease for {now - self._granted_at(terms):.1f} s"
 
-    # --- renewals -----------------------------------------------------------------------------
+    # --- the daemon and the leader ------------------------------------------------------------
 
-    def notified(self, notice: DaemonNotice, *, needs_extension: bool) -> None:
-        """Take the daemon's notice. `needs_extension`: instances would end with the lease."""
-        self.notice = notice
-        if notice.is_restarting and needs_extension and not self.extension.is_wanted:
-            self.extension = Extension(self.extension.number + 1, is_wanted=True)
+    def configured(self, notice: KeeperNotice, *, now: float) -> None:
+        """Take the daemon's keys and setting. If it has another identity, the session ends."""
+        new = notice.settings
+        old = self.keeper_notice.settings if self.keeper_notice is not None else new
+        if (old.node, old.cluster) != (new.node, new.cluster) and self.renewed_at is not None:
+            self.is_abandoned = True
+            self._end = _End(*map(min, self._end, _end(now + LEASE_S - ASK_TO_STOP_S)))
+        self._configure(notice)
 
-    def renewed(self, sent_at: float, stored: Extension, *, now: float) -> None:
-        """Take the reply to a renewal. `stored`: what the session's record says. Set the kernel's
-        timer to `ends_at` before the next renewal leaves, which may withdraw the extension."""
+    def _configure(self, notice: KeeperNotice) -> None:
+        self.keeper_notice = notice
+        self._wanted.timeout_s = notice.timeout_s
+
+    def renewed(
+        self, sent_at: float, stored: Extension, offer: LeaseOffer | None = None, *, now: float
+    ) -> None:
+        """Take the reply to a renewal. `stored`: the extension in the session's record."""
         self.renewed_at = sent_at
-        is_back = not self.notice.is_restarting and now - sent_at < PROMPT_REPLY_S
-        if self.extension.is_wanted and is_back:
-            self.extension = Extension(self.extension.number + 1, is_wanted=False)
-        is_extended = self.extension.is_wanted and stored == self.extension
-        self._length_s = EXTENDED_LEASE_S if is_extended else LEASE_S
+        self.earlier.renewed(sent_at, stored, now=now)
+        if offer is not None:
+            self._has_offer = True
+            self.obeyed = [each for each in self.obeyed if each.number >= offer.stored]
+            self._wanted.offered(offer, now=now)
+            named = [keeper for terms in self.obeyed for keeper in terms.keepers]
+            self._contacts.follow((*named, *offer.keepers))
+            self._ask(self._wanted_terms(leader_at=sent_at, now=now), now)
+        self._update_end()
+
+    def _wanted_terms(self, *, leader_at: float, now: float) -> Terms:
+        has_units = self._has_units(now)
+        newest = self.obeyed[-1]
+        return self._wanted.after(newest, has_units=has_units, leader_at=leader_at, now=now)
+
+    def _ask(self, terms: Terms, now: float) -> None:
+        """Obey these terms, too, from before the next renewal asks for them."""
+        if terms.is_like(self.obeyed[-1]) or self._end_under(terms).stop_at < now + ASK_MARGIN_S:
+            return
+        # Equal terms with a higher number are obeyed for at least as long.
+        self.obeyed = [*(each for each in self.obeyed if not each.is_like(terms)), terms]
+        self.earlier.is_superseded = not terms.is_like(Terms())
+        self._update_end()
+
+    def reconsider(self, now: float) -> bool:
+        """Whether a renewal should leave now, because the worker wants other terms. It asks for
+        stricter ones only after a reply: without a leader, it would obey both for hours."""
+        if not self._has_offer:
+            return False
+        newest = self.obeyed[-1]
+        wanted = self._wanted_terms(leader_at=now, now=now)
+        if wanted.keepers == newest.keepers and wanted.timeout_s > newest.timeout_s:
+            self._ask(wanted, now)
+        is_new = wanted != self._wish and not wanted.is_like(newest)
+        self._wish = wanted
+        return is_new
 
     # --- heartbeats ---------------------------------------------------------------------------
 
     @property
-    def heartbeat_at(self) -> float | None:
-        """When the next heartbeat is due; None if the session needs none."""
-        is_needed = self.notice.is_fast or self.short.binding is not None
-        return self.short.next_at if is_needed and self.renewed_at is not None else None
+    def is_hurried(self) -> bool:
+        """Whether heartbeats follow each other at the pace of fast failover."""
+        has_keepers = self._wanted.is_fast and bool(self.obeyed[-1].keepers)
+        return has_keepers or any(each.length_s < LEASE_S for each in self.obeyed)
+
+    def beat_at(self, *, is_idle: bool) -> float | None:
+        """When the next heartbeat to the keepers is due; None if the session sends none."""
+        contacts = self._contacts
+        if not contacts.has_any or self.keeper_notice is None or self.is_abandoned:
+            return None
+        if contacts.is_urgent:
+            return contacts.sent_at
+        if self._is_behind or self.is_hurried:
+            return contacts.sent_at + HEARTBEAT_INTERVAL_S
+        may_rest = is_idle and not self._lacks_acks()
+        return contacts.sent_at + (IDLE_RENEW_INTERVAL_S if may_rest else RENEW_INTERVAL_S)
+
+    def _lacks_acks(self) -> bool:
+        sent_at = self._contacts.sent_at
+        return any(each.keepers and self._granted_at(each) < sent_at for each in self.obeyed)
+
+    def beats(
+        self, progress: EvictionProgress, *, now: float
+    ) -> tuple[tuple[Address, LeaseBeat], ...]:
+        assert self.keeper_notice is not None
+        self._is_behind = self._lacks_acks()
+        return self._contacts.beats(self.keeper_notice.settings, progress, now=now)
+
+    def acknowledged(self, ack: LeaseAck, *, now: float) -> bool:
+        """Take a keeper's reply. Returns whether a renewal should leave now."""
+        is_first = self._contacts.acknowledged(ack, now=now)
+        self._update_end()
+        return (is_first and self.reconsider(now)) or ack.wants_renewal
 
     def heartbeat(self, now: float) -> Heartbeat:
-        is_restarting = self.notice.is_restarting or self.extension.is_wanted
-        if is_restarting or not self.notice.is_fast:
-            return self.short.heartbeat(None, now=now)
-        has_units = self._units or now < self._unit_waits_until
-        return self.short.heartbeat(UNIT_TIMEOUT_S if has_units else FAST_TIMEOUT_S, now=now)
+        """The next heartbeat to the observers of the earlier short lease."""
+        return self.earlier.heartbeat(now, has_units=self._has_units(now))
+
+    # --- instances ----------------------------------------------------------------------------
 
     def admits(self, task: Task, *, now: float) -> bool:
         """Whether this task would end before it starts elsewhere. If not, the lease changes so that
@@ -124,7 +249,8 @@ class SessionLease:
         if not self._outlives_worker(task):
             return True
         self._unit_waits_until = now + UNIT_START_S
-        return self.short.binding is None or self.short.binding.timeout_s >= UNIT_TIMEOUT_S
+        has_time = all(each.timeout_s >= UNIT_TIMEOUT_S for each in self.obeyed)
+        return has_time and self.earlier.admits_units
 
     def started(self, key: int, task: Task) -> None:
         if self._outlives_worker(task):
@@ -133,25 +259,37 @@ class SessionLease:
     def ended(self, key: int) -> None:
         self._units.pop(key, None)
 
+    def _has_units(self, now: float) -> bool:
+        return bool(self._units) or now < self._unit_waits_until
+
     def _outlives_worker(self, task: Task) -> bool:
         return not task.may_overlap and (bool(task.units) or self._may_escape(task))
 
-    # --- for operators ------------------------------------------------------------------------
+    # --- for the leader and for operators -------------------------------------------------------
+
+    def report(self, now: float) -> LeaseReport:
+        is_unbound = self.earlier.short.binding is None
+        pause = self._wanted.pause(now)
+        return LeaseReport(
+            terms=self.obeyed[-1],
+            is_kept=is_unbound and all(each.keepers for each in self.obeyed),
+            pause=pause if is_unbound and all(each.pause == pause for each in self.obeyed) else 0,
+            is_restart_stored=self.earlier.is_extended,
+            silent=self._contacts.silent(now),
+        )
 
     @property
     def failover(self) -> FailoverTime:
         """The timeout in force."""
-        is_fast = self.notice.is_fast
-        if (binding := self.short.binding) is not None:
-            has_units = binding.timeout_s > FAST_TIMEOUT_S
-            fallback = Fallback.UNITS if has_units else Fallback.NONE
-            return FailoverTime(binding.timeout_s, is_fast, fallback)
-        if self._length_s > LEASE_S:
-            return FailoverTime(EXTENDED_TIMEOUT_S, is_fast, Fallback.RESTART)
-        if not is_fast:
-            return FailoverTime()
-        if self.notice.is_restarting:
-            return FailoverTime(EXPIRY_TIMEOUT_S, is_fast, Fallback.RESTART)
-        has_few = self.short.responsive < OBSERVERS_MIN
-        fallback = Fallback.FEW_OBSERVERS if has_few else Fallback.UNSTEADY
-        return FailoverTime(EXPIRY_TIMEOUT_S, is_fast, fallback)
+        terms = self.obeyed[0]
+        if terms.is_like(Terms()) or self.earlier.short.binding is not None:
+            return self.earlier.failover
+        is_fast = self._wanted.is_fast
+        if not is_fast or terms.pause or terms.timeout_s <= FAST_TIMEOUT_S:
+            return FailoverTime(terms.timeout_s, is_fast)
+        if terms.length_s < LEASE_S:
+            return FailoverTime(terms.timeout_s, is_fast, Fallback.UNITS)
+        at = self._contacts.sent_at
+        has_spare = self._wanted.has_spare_keeper(terms.keepers, now=at, for_s=SLOW_AFTER_S)
+        fallback = Fallback.UNSTEADY if has_spare else Fallback.FEW_OBSERVERS
+        return FailoverTime(terms.timeout_s, is_fast, fallback)

@@ -1,22 +1,23 @@
 """The worker's decisions: which instances run on this host, and when they have to end.
 
-The worker holds a *session*, and renews its lease at the leader. `now` is the host's clock that
-also runs during suspension, and a lease is counted from the moment in which its renewal was *sent*:
+The worker holds a *session* under a lease (`lease`). `now` is the host's clock that also runs
+during suspension, and by default a lease is counted like this:
 
-    0 s       the renewal leaves
-    6.5 s     no newer renewal was answered: instances are asked to stop
+    0 s       a heartbeat leaves
+    6.5 s     no majority of the keepers has acknowledged a newer one: instances are asked to stop
     7.75 s    they are killed
     8 s       the session is over. If an instance may still live, a kernel timer (the watchdog)
               kills the worker with its instances. That also helps if the worker itself hangs.
 
 The leader assigns the instances to other hosts after 10 s. A session that is over never comes back:
 the worker opens another one, and starts only the instances that the leader gives to that one.
-Fast failover and planned restarts of the daemon change these times (`lease`).
+Renewals carry the reports to the leader, and its orders back. Without keepers, they also take the
+place of the heartbeats.
 
 **Epochs.** The worker starts each epoch once. It remembers how an instance ended until the leader's
 orders no longer name it. An order to stop an instance that never ran here counts as its end. A
 reply that shows an older state of the store than the last one is ignored, because it may name such
-an instance again.
+an instance again. An evicted epoch never starts, whatever a reply says.
 
 **Renewals come first.** After the death of a host, hundreds of instances may be due, on hosts that
 are busy already. Each of them has news for the leader, and each renewal describes all instances. So
@@ -39,6 +40,7 @@ without the leader if they fail meanwhile. The next session continues them under
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection
 from typing import Any, Final
 
@@ -46,6 +48,7 @@ from msgspec.structs import replace
 
 from muster_protocol.base.wire.heartbeats import HeartbeatAck
 from muster_protocol.base.wire.hello import MINOR_MAX
+from muster_protocol.base.wire.keepers import Eviction, EvictionProgress, LeaseAck
 from muster_protocol.effects import DeadlineReached, Effect, Notify, earliest
 from muster_protocol.programs.exchange import (
     IDLE_RENEW_INTERVAL_S,
@@ -68,6 +71,7 @@ from muster_protocol.programs.exchange import (
     Kill,
     Killed,
     Launch,
+    LeaseAcks,
     LeaseUntil,
     LookUpImages,
     Measured,
@@ -77,6 +81,7 @@ from muster_protocol.programs.exchange import (
     RenewalReply,
     ReplaceMembers,
     RunInstance,
+    SendBeats,
     SendHeartbeat,
     SendRenewal,
     SendVolumes,
@@ -92,6 +97,7 @@ from muster_protocol.programs.orders import Orders, RecentOrders, differences
 from muster_protocol.programs.pacing import RENEWAL_PAUSE_S, pause_s
 from muster_protocol.programs.reasons import Code, Reason
 from muster_protocol.programs.records import Task
+from muster_protocol.programs.terms import KeeperNotice, LeaseReport
 from muster_protocol.programs.wording import say
 from muster_protocol.types import Severity
 from muster_protocol.worker.checks import CheckSchedule
@@ -141,18 +147,25 @@ class WorkerMachine:
         self._effects: list[Effect] = []
         self._is_stopping = False
         self._watchdog_at: float | None = None
-        self._open_session(DaemonNotice(), now)
+        self._open_session(DaemonNotice(), None, now)
         self.deadline = self._next_deadline()
         """When to wake this machine. Its driver reads this more often than anything changes."""
 
-    def _open_session(self, notice: DaemonNotice, now: float) -> None:
+    def _open_session(
+        self, notice: DaemonNotice, keeper_notice: KeeperNotice | None, now: float
+    ) -> None:
         self.session = self._fresh_id()
         self._is_new = True
         self._has_changes = True
         self._is_over = False
-        self.lease = SessionLease(self.session, notice, self._may_escape)
+        self.lease = SessionLease(self.session, notice, self._may_escape, keeper_notice)
         self._reported = FailoverTime()
-        """The failover time in the newest renewal."""
+        self._reported_lease = LeaseReport()
+        """The failover time and the lease in the newest renewal."""
+        self._eviction = Eviction()
+        """The newest one."""
+        self._evicted: dict[int, None] = {}
+        """The epochs of all evictions."""
         self._revision = 0
         """The store's revision in the newest answer."""
         self._sent: dict[int, float] = {}
@@ -183,6 +196,8 @@ class WorkerMachine:
             self._heartbeat(now)
         self._keep_agents(now)
         self._start_and_kill(now)
+        if self._must_beat(now):
+            self._beat(now)
         if self._must_renew(now):
             self._renew(now)
         self.deadline = self._next_deadline()
@@ -193,17 +208,17 @@ class WorkerMachine:
     def _next_deadline(self) -> float | None:
         kills = (instance.kill_at for instance in self._live.timed.values())
         limits = (instance.limit_at for instance in self._live.timed.values())
-        alone = (
-            instance.ended + ALONE_RESTART_DELAY_S for instance in self._failed_without_leader()
-        )
+        alone = (at for at, _ in self._restarts_without_leader())
         check = self._checks.next_at() if self._is_leased and self._batch else None
         news = self._paused_until if self._has_changes else None
-        session = self._renew_at, self._heartbeat_at, self._lease_deadline
+        session = self._renew_at, self._beat_at, self._heartbeat_at, self._lease_deadline
         return earliest(*session, news, check, *kills, *limits, *alone)
 
     def _dispatch(self, event: Any, now: float) -> None:
         if isinstance(event, RenewalReply):
             self._answered(event, now)
+        elif isinstance(event, LeaseAcks):
+            self._granted(event.acks, now)
         elif isinstance(event, HeartbeatAck):
             self._acknowledged(event, now)
         elif isinstance(event, DaemonNotice):
@@ -234,6 +249,10 @@ class WorkerMachine:
             self._facts = replace(self._facts, labels=event.labels, gpus=event.gpus)
             self._checks.repeat_all(now)
             self._has_changes = True
+        elif isinstance(event, KeeperNotice):
+            self._has_changes |= event != self.lease.keeper_notice
+            self.lease.configured(event, now=now)
+            self._set_watchdog()
         elif isinstance(event, Poke):
             self._has_changes = True
         elif isinstance(event, StopRequested):
@@ -273,8 +292,49 @@ class WorkerMachine:
         return self.lease.stop_at if must_ask else self.lease.ends_at
 
     @property
+    def _beat_at(self) -> float | None:
+        return None if self._is_over else self.lease.beat_at(is_idle=not self.instances)
+
+    def _must_beat(self, now: float) -> bool:
+        """A regular renewal takes the heartbeat along, so that the process wakes once for both."""
+        if (at := self._beat_at) is None:
+            return False
+        renews = self._renew_at is not None and now >= self._renew_at
+        return now >= at or (renews and not self.lease.is_hurried)
+
+    def _beat(self, now: float) -> None:
+        evicted = (self.instances.get(epoch) for epoch in self._eviction.epochs)
+        remaining = tuple(each.run.epoch for each in evicted if each and not each.has_ended)
+        progress = EvictionProgress(self._eviction.number, remaining)
+        self._effects.append(SendBeats(self.lease.beats(progress, now=now)))
+        self._has_changes |= self.lease.reconsider(now)
+
+    def _granted(self, acks: tuple[LeaseAck, ...], now: float) -> None:
+        if self._is_over or self.lease.is_final(now):
+            return
+        for ack in acks:
+            if ack.session == self.session:
+                self._has_changes |= self.lease.acknowledged(ack, now=now)
+                if ack.eviction.number > self._eviction.number:
+                    self._evict(ack.eviction, now)
+        self._set_watchdog()
+
+    def _evict(self, eviction: Eviction, now: float) -> None:
+        self._eviction = eviction
+        self._evicted |= dict.fromkeys(eviction.epochs)
+        names = set()
+        for epoch in eviction.epochs:
+            self._unstarted.pop(epoch, None)
+            if (instance := self.instances.get(epoch)) is not None:
+                names.add(instance.run.name)
+                self._stop(instance, now, why=say(Code.EVICTED))
+        fields = {"programs": ", ".join(sorted(names))}
+        self._effects.append(Notify("lease.evicted", Severity.WARNING, fields))
+
+    @property
     def _heartbeat_at(self) -> float | None:
-        return None if self._is_over else self.lease.heartbeat_at
+        is_open = self.lease.renewed_at is not None and not self._is_over
+        return self.lease.earlier.heartbeat_at if is_open else None
 
     def _heartbeat(self, now: float) -> None:
         beat = self.lease.heartbeat(now)
@@ -284,13 +344,13 @@ class WorkerMachine:
 
     def _acknowledged(self, ack: HeartbeatAck, now: float) -> None:
         if not self._is_over:
-            self.lease.short.acknowledged(ack, now=now)
+            self.lease.earlier.short.acknowledged(ack, now=now)
             self._set_watchdog()
             self._has_changes |= ack.wants_renewal or self.lease.failover != self._reported
 
     def _notified(self, notice: DaemonNotice) -> None:
         needs_extension = bool(self._lease_bound()) and not self._is_stopping
-        self.lease.notified(notice, needs_extension=needs_extension)
+        self.lease.earlier.notified(notice, needs_extension=needs_extension)
         self._has_changes = True
 
     def _renew(self, now: float) -> None:
@@ -299,6 +359,7 @@ class WorkerMachine:
         self._last_sent = now
         self._has_changes = False
         self._reported = self.lease.failover
+        self._reported_lease = self.lease.report(now)
         if pause := pause_s(len(self.instances) + len(self._checks), each_s=RENEWAL_PAUSE_S):
             self._paused_until = now + pause
         named = {order.name for order in self._orders.values()}
@@ -318,10 +379,11 @@ class WorkerMachine:
             data=tuple(data for data in self._data if data.name in named),
             version=MINOR_MAX,
             images=self._images,
-            notice=self.lease.notice,
-            extension=self.lease.extension,
+            notice=self.lease.earlier.notice,
+            extension=self.lease.earlier.extension,
             failover=self._reported,
             orders_tag=self._orders_tag,
+            lease=self._reported_lease,
         )
         self._effects.append(SendRenewal(renew))
         if self._is_stopping and not self._running():
@@ -332,6 +394,8 @@ class WorkerMachine:
         is_old = reply.revision < self._revision
         if reply.session != self.session or self._is_over or sent_at is None or is_old:
             return  # another answer has overtaken it, or its session is over
+        if self.lease.is_final(now):
+            return
         self._revision = reply.revision
         self._sent = {n: at for n, at in self._sent.items() if n > reply.number}
         if reply.is_closed:
@@ -341,7 +405,8 @@ class WorkerMachine:
         self._has_changes |= self._is_new
         self._is_new = False
         self._replaces = ()
-        self.lease.renewed(sent_at, reply.extension, now=now)
+        self.lease.renewed(sent_at, reply.extension, reply.offer, now=now)
+        self._has_changes |= self.lease.report(now) != self._reported_lease
         self._has_changes |= self.lease.failover != self._reported
         self._batch = BATCH_MAX
         if (orders := self._recent_orders.restored(reply)) is not None:
@@ -387,7 +452,7 @@ class WorkerMachine:
             epoch: instance for epoch, instance in self.instances.items() if instance.may_overlap
         }
         self._replaces = (*self._replaces, self.session)
-        self._open_session(self.lease.notice, now)
+        self._open_session(self.lease.earlier.notice, self.lease.keeper_notice, now)
         self._set_watchdog()
 
     def _set_watchdog(self) -> None:
@@ -415,7 +480,9 @@ class WorkerMachine:
         self._unstarted = {
             order.epoch: order
             for order in orders.values()
-            if isinstance(order, RunInstance) and order.epoch not in self.instances
+            if isinstance(order, RunInstance)
+            and order.epoch not in self.instances
+            and order.epoch not in self._evicted
         }
         for run in list(self._unstarted.values()):
             self._adopt(run)
@@ -499,8 +566,8 @@ class WorkerMachine:
             if instance.kill_at is not None and now >= instance.kill_at:
                 instance.kill_at = None
                 self._effects.append(Kill(instance.key))
-        for instance in self._failed_without_leader():
-            if now >= instance.ended + ALONE_RESTART_DELAY_S:
+        for at, instance in self._restarts_without_leader():
+            if now >= at:
                 self._launch(instance.run, now)
         if self._is_leased and self._batch:
             self._start_batch(now)
@@ -542,17 +609,22 @@ class WorkerMachine:
         """Whether the leader gives orders to this session."""
         return self.lease.renewed_at is not None and not self._is_over and not self._is_stopping
 
-    def _failed_without_leader(self) -> list[TrackedInstance]:
-        """Instances that have ended while there is no leader to start them again."""
-        if self._is_leased or self._is_stopping:
+    def _restarts_without_leader(self) -> list[tuple[float, TrackedInstance]]:
+        """The failed instances that may overlap, each with the time at which it starts again unless
+        a leader replies before."""
+        alone_at = -math.inf
+        if self._is_leased and self.lease.renewed_at is not None:
+            alone_at = self.lease.renewed_at + LEASE_S
+        if self._is_stopping or self._last_sent < alone_at:
             return []
         return [
-            instance
+            (instance.ended + ALONE_RESTART_DELAY_S, instance)
             for instance in self.instances.values()
             if instance.has_ended
             and not instance.was_asked_to_stop
             and instance.may_overlap
             and not instance.run.task.once
+            and instance.run.epoch not in self._evicted
         ]
 
     def _launch(self, run: RunInstance, now: float) -> None:

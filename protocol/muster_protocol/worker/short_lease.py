@@ -1,4 +1,4 @@
-"""The worker's side of fast failover: when its short lease ends. See `programs.failover`.
+"""The worker's side of fast failover without keepers (`earlier_lease`): when its lease ends.
 
 1. The worker *binds* itself without asking anybody. It sets the kernel's timer, and then sends
    heartbeats that name its observers. So hosts may have different settings, and change them.
@@ -16,22 +16,18 @@ or a restart leads to the ordinary lease, and not to stopped programs.
 from __future__ import annotations
 
 import math
-from typing import Final
 
 import msgspec
 
 from muster_protocol.base.wire.heartbeats import Binding, Heartbeat, HeartbeatAck, ObserverId
-from muster_protocol.programs.failover import HEARTBEAT_INTERVAL_S, OBSERVERS_MIN, SHORT_LEASE_S
-
-LATE_S: Final = 0.75
-"""An observer is late if it has acknowledged no heartbeat of this time: three in a row."""
-
-PROMPT_S: Final = 0.3
-"""A slower acknowledgement extends the lease, but does not keep its voter from being late. Too
-little of the lease would be left to renew an address."""
-
-STEADY_S: Final = 10.0
-"""A voter becomes an observer when it has not been late for so long."""
+from muster_protocol.programs.failover import (
+    HEARTBEAT_INTERVAL_S,
+    OBSERVERS_MIN,
+    PROMPT_S,
+    SHORT_LEASE_S,
+    SLOW_AFTER_S,
+    STEADY_S,
+)
 
 
 class _Streak(msgspec.Struct, frozen=True):
@@ -106,7 +102,9 @@ class ShortLease:
     def _wanted(self, timeout_s: float | None, now: float) -> Binding | None:
         """The binding to all steady voters, if there are enough of them."""
         self._streaks = {
-            voter: streak for voter, streak in self._streaks.items() if now < streak.until + LATE_S
+            voter: streak
+            for voter, streak in self._streaks.items()
+            if now < streak.until + SLOW_AFTER_S
         }
         steady = [voter for voter, each in self._streaks.items() if now >= each.since + STEADY_S]
         if timeout_s is None or len(steady) < OBSERVERS_MIN:

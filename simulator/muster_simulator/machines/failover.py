@@ -202,7 +202,7 @@ class FailoverCluster(ProgramCluster):
     def _deliver(self, host: WorkerHost, machine: WorkerMachine, event: Any) -> None:
         hangs_s = self.daemon(host).hangs_until - self.heap.now
         if hangs_s <= 0:
-            lease = machine.lease.short
+            lease = machine.lease.earlier.short
             ended_at = lease.ends_at if host.boot(self.heap.now) >= lease.ends_at else None
             super()._deliver(host, machine, event)
             if ended_at not in (None, lease.ends_at):

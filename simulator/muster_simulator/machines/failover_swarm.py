@@ -10,8 +10,8 @@ import random
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
+from muster_protocol.programs.failover import STEADY_S
 from muster_protocol.programs.records import Program, Task
-from muster_protocol.worker.short_lease import STEADY_S
 from muster_simulator.machines.failover import FailoverCluster
 from muster_simulator.machines.programs_swarm import PROGRAMS, ProgramsOptions, ProgramsRun
 from muster_simulator.machines.worker_hosts import WorkerHost
@@ -201,7 +201,7 @@ class FailoverRun(ProgramsRun):
         self._later(0.5, self._restart_at_withdrawal, host, self._heap.now + 10.0)
 
     def _restart_at_withdrawal(self, host: WorkerHost, until: float) -> None:
-        if host.machine is not None and not host.machine.lease.extension.is_wanted:
+        if host.machine is not None and not host.machine.lease.earlier.extension.is_wanted:
             self._restart(host, 40.0)
             self._later(self._rng.uniform(0.5, 4.0), self._elect)
         elif self._heap.now < until:

@@ -46,6 +46,7 @@ from muster.base.config.text_files import (
 from muster_protocol.base.addresses import is_destination, parse_endpoint, parse_url
 from muster_protocol.errors import ConfigError, UsageError
 from muster_protocol.health.sign_rules import limits_of
+from muster_protocol.programs.failover import timeout_of
 from muster_protocol.types import Address, parse_address, parse_interface
 
 FILE_BYTES_MAX: Final = 1024 * 1024
@@ -523,10 +524,21 @@ def _check(config: Config, layers: _Layers) -> None:
     _check_probes(config.gossip, layers)
     _check_alerts(config.alerts, layers)
     _check_api(config.api, layers)
+    _check_failover(config, layers)
     try:
         limits_of(config.health.limits)
     except UsageError as error:
         layers.fault("health.limits", str(error))
+
+
+def _check_failover(config: Config, layers: _Layers) -> None:
+    setting = config.cluster.failover
+    if timeout_of(setting) is None:
+        hint = 'use "default", "fast", or a time from "10s" to "1h"'
+        layers.fault("cluster.failover", f"{setting!r} is no failover time", hint)
+    port = config.node.keeper_port
+    if port == config.node.port != 0:
+        layers.fault("node.keeper_port", f"{port} is also the node's port", "choose another port")
 
 
 def _check_api(api: ApiSection, layers: _Layers) -> None:

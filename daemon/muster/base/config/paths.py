@@ -62,6 +62,14 @@ def tokens_socket(control_socket: str) -> str:
     return f"{control_socket.removesuffix('.sock')}.tokens/sock"
 
 
+def keeper_file(environ: Mapping[str, str], control_socket: str) -> str:
+    """The file through which a daemon gives its keeper the keys. Under systemd, its place does not
+    depend on the settings, because the keeper reads none."""
+    if runtime := first_directory(environ, "RUNTIME_DIRECTORY"):
+        return f"{runtime}/muster.keeper"
+    return f"{control_socket.removesuffix('.sock')}.keeper"
+
+
 def daemon_socket(environ: Mapping[str, str], *, uid: int) -> str:
     """The socket of a daemon: in systemd's runtime directory, else the system's for root, else the
     user's own. For a user without a session, it is in the state directory."""

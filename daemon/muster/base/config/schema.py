@@ -70,6 +70,8 @@ class NodeSection(Section, frozen=True, kw_only=True):
     out, and follows its changes (`muster_protocol.base.addresses`)."""
     port: Port = NODE_PORT
     """UDP and TCP. One number for both, so that a firewall needs one rule. 0: any (tests)."""
+    keeper_port: Port = 0
+    """The UDP port of this host's keeper. 0: five above `port`, which is 7416 by default."""
 
 
 class ClusterSection(Section, frozen=True, kw_only=True):
@@ -108,10 +110,10 @@ class ClusterSection(Section, frozen=True, kw_only=True):
     on_failure: Literal["pause", "rollback"] = "pause"
     """The default of `--on-failure`, for programs that are declared on this node. pause, because
     muster cannot know of an outside database that a new version has migrated."""
-    failover: Literal["default", "fast"] = "default"
-    """How long this host may be silent before its programs start elsewhere: 10 s, or 2.5 s with
-    "fast". The default is slower, because with "fast" a network outage of 2 s stops this host's
-    programs."""
+    failover: str = "default"
+    """How long this host may be silent before its programs start elsewhere: "default" (10 s),
+    "fast" (2.5 s), or a time from "10s" to "1h". A network outage of two thirds of that time stops
+    this host's programs, so a site with one switch may want "90s"."""
     placement: Strategy = "weighted"
     """How the leader chooses a host: see `muster_protocol.scheduler.placement`."""
     join: Annotated[tuple[str, ...], msgspec.Meta(max_length=JOIN_MAX)] = ()

@@ -26,6 +26,7 @@ from muster_protocol.base.wire.datagram import (
     encode_largest_datagram,
 )
 from muster_protocol.base.wire.heartbeats import HeartbeatMessage
+from muster_protocol.base.wire.keepers import RelayedMessage
 from muster_protocol.effects import Notify
 from muster_protocol.errors import RemoteError
 from muster_protocol.types import Address, ClusterId, NodeId
@@ -61,7 +62,7 @@ class PacketChannel(Generic[M]):
         clock: Clock,
         entropy: Entropy,
         cluster: Callable[[], ClusterId],
-        decode_message: Callable[[msgspec.Raw], M | HeartbeatMessage],
+        decode_message: Callable[[msgspec.Raw], M | HeartbeatMessage | RelayedMessage],
         notify: Callable[[Notify], None],
     ) -> None:
         """`cluster` returns this node's present cluster; `decode_message`: see
@@ -82,6 +83,8 @@ class PacketChannel(Generic[M]):
         """Functions that get each packet's messages before the channel's reader does."""
         self.on_heartbeat: Callable[[NodeId, Address, HeartbeatMessage], None] | None = None
         """Gets the messages of fast failover with their sender, in place of the reader."""
+        self.on_keeper: Callable[[RelayedMessage], None] | None = None
+        """Gets the queries and reports of keepers, in place of the reader."""
         self._nonce = entropy.token_bytes(NONCE_BYTES)
         self._ready: collections.deque[Inbound[M]] = collections.deque()
         self._packets_sent = 0
@@ -180,7 +183,10 @@ class PacketChannel(Generic[M]):
         self._skipped += datagram.skipped
         messages: list[M] = []
         for message in datagram.messages:
-            if not isinstance(message, HeartbeatMessage):
+            if isinstance(message, RelayedMessage):
+                if delivery.is_bound and self.on_keeper is not None:
+                    self.on_keeper(message)
+            elif not isinstance(message, HeartbeatMessage):
                 messages.append(message)
             elif delivery.is_bound and self.on_heartbeat is not None:
                 self.on_heartbeat(delivery.sender, delivery.source, message)

@@ -15,7 +15,7 @@ from muster_protocol.base.wire.membership import MemberState
 from muster_protocol.health.cluster_health import IDENTITY
 from muster_protocol.health.problem_list import broken
 from muster_protocol.health.problems import OUTDATED_DAEMON, RESTART_DAEMON, Problem
-from muster_protocol.health.sign_rules import NEXT_STEPS
+from muster_protocol.health.sign_rules import DISK_HANG_S, NEXT_STEPS
 from muster_protocol.programs.failover import FALLBACK_TEXTS, Fallback
 from muster_protocol.store.quorum import Standing
 from muster_protocol.types import Severity
@@ -39,10 +39,6 @@ SHARED_LAG_GRACE_S: Final = 30.0
 
 FALLBACK_GRACE_S: Final = 60.0
 """A host returns to fast failover 10 s after a restart or a late heartbeat."""
-
-DISK_HANG_S: Final = 5.0
-"""A sync of the journal that lasts so long is a problem at once. Clients' writes time out after
-twice this time, long before the vital sign `sync` reports it."""
 
 DOWN: Final = (MemberState.FAILED, MemberState.STOPPED)
 
@@ -122,8 +118,7 @@ def _of_host(node: HealthContext) -> Iterator[Problem]:
 
 def _of_journal(node: HealthContext) -> Iterator[Problem]:
     store = node.store()
-    began_at = store.voter.commits.began_at if store is not None and store.voter else 0.0
-    if began_at and node.clock.now() - began_at >= DISK_HANG_S:
+    if store is not None and store.is_disk_hanging(node.clock.now()):
         text = f"the disk of {node.name} hangs: it has taken no write for over {DISK_HANG_S:g} s"
         yield make_problem(node, "sync", text, NEXT_STEPS["sync"].format(node=node.name))
 

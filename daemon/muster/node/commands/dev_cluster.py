@@ -42,9 +42,8 @@ from muster.node.commands.local_cluster import (
 from muster.node.commands.tour import Tour
 from muster_protocol.errors import LocalError, UsageError
 from muster_protocol.limits import VOTERS_MAX
-from muster_protocol.programs.failover import OBSERVERS_MIN
+from muster_protocol.programs.failover import OBSERVERS_MIN, STEADY_S
 from muster_protocol.store.leases import EXPIRY_TIMEOUT_S
-from muster_protocol.worker.short_lease import STEADY_S
 
 if TYPE_CHECKING:
     import argparse

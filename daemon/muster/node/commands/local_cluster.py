@@ -27,6 +27,7 @@ from muster.base.config.schema import API_PORT
 from muster.base.config.secret_file import write_secret_file
 from muster.base.config.text_files import key_lines, parse_toml
 from muster.client.blocking import Client
+from muster.entry_points import KEEPER
 from muster.node.commands.setting_up import with_settings
 from muster.volumes.btrfs.mounting import release_all
 from muster_protocol.base.crypto.keyring import format_secrets
@@ -96,13 +97,15 @@ def launch(
     prefix: tuple[str, ...] = (),
     options: tuple[str, ...] = (),
 ) -> subprocess.Popen[bytes]:
-    """Start a node's `DAEMON`, `WORKER` or `API`. It writes to the file `log` beside its
+    """Start a node's `DAEMON`, `WORKER`, `KEEPER` or `API`. It writes to a log beside its
     configuration. Programs find their node by $MUSTER_SOCKET. With -P, a `queue.py` in the user's
     directory does not hide the standard library's."""
     socket = {"MUSTER_SOCKET": str(config.with_name("muster.sock"))}
-    with config.with_name("log").open("ab") as log:
+    is_keeper = module == KEEPER
+    node = ("--socket", socket["MUSTER_SOCKET"]) if is_keeper else ("--config", str(config))
+    with config.with_name("keeper.log" if is_keeper else "log").open("ab") as log:
         return subprocess.Popen(  # noqa: S603 (our own interpreter and module)
-            [*prefix, sys.executable, "-P", "-m", module, "--config", str(config), *options],
+            [*prefix, sys.executable, "-P", "-m", module, *node, *options],
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=log,
@@ -142,6 +145,7 @@ class LocalNode:
         self.process: subprocess.Popen[bytes] | None = None
         self.worker: subprocess.Popen[bytes] | None = None
         """Runs programs on this node; it goes on when the daemon ends."""
+        self.keeper: subprocess.Popen[bytes] | None = None
         self.api: subprocess.Popen[bytes] | None = None
         """Serves remote clients; it goes on when the daemon ends, too."""
         self.ca_file = self.directory / "api" / "ca.pem"
@@ -229,8 +233,19 @@ class LocalNode:
             _favour(self.process.pid)
 
     def start_worker(self) -> None:
-        """Start the node's worker, which ends like the daemon."""
+        """Start the node's worker and its keeper, which end like the daemon."""
+        self.start_keeper()
         self.worker = launch(WORKER, self.config_path, prefix=self.prefix)
+
+    def start_keeper(self) -> None:
+        """Start the node's keeper, unless it runs."""
+        if self.keeper is None or self.keeper.poll() is not None:
+            self.keeper = launch(KEEPER, self.config_path, prefix=self.prefix)
+
+    def kill_keeper(self) -> None:
+        if self.keeper is not None:
+            self.keeper.kill()
+            self.keeper.wait()
 
     @property
     def api_url(self) -> str:
@@ -283,8 +298,9 @@ class LocalNode:
             self.start_worker()
 
     def kill_host(self) -> None:
-        """Kill daemon, worker and API with all that they run, as when the host dies."""
-        started = [each for each in (self.process, self.worker, self.api) if each is not None]
+        """Kill the node's processes with all that they run, as when the host dies."""
+        processes = self.process, self.worker, self.keeper, self.api
+        started = [each for each in processes if each is not None]
         dying = [
             process for process in started if process.poll() is None
         ]  # an ended one's pid is not ours
@@ -432,6 +448,8 @@ class LocalCluster:
             if node.worker is not None:
                 node.worker.wait(STOP_TIMEOUT_S)
             node.release_images()
+        for node in self.nodes:
+            node.kill_keeper()
 
     def running(self) -> list[LocalNode]:
         return [node for node in self.nodes if node.is_running]

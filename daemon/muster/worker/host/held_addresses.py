@@ -12,10 +12,15 @@ from muster.worker.host.addresses import Addresses
 from muster.worker.host.firewall import Firewall
 from muster.worker.instances import CannotStart, OrderedInstance
 from muster.worker.output.logs import InstanceLog
+from muster_protocol.programs.failover import SHORT_LEASE_S
 from muster_protocol.programs.host_ports import binds_its_address
+from muster_protocol.store.leases import LEASE_S
 
 POLL_INTERVAL_S: Final = 0.05
 """After a lost heartbeat, a start waits until the short lease is long enough for its address."""
+
+LIFETIME_MAX_S: Final = 30.0
+"""Even in a pause, the address of a worker that has died does not stay for longer."""
 
 
 class HeldAddresses:
@@ -35,10 +40,19 @@ class HeldAddresses:
     def renew(self, until: float) -> None:
         """The kernel deletes all addresses at this time, unless another renewal comes before."""
         self._leased_until = until
-        self.refresh()
+        self._refresh()
 
-    def refresh(self) -> None:
-        """Renew the addresses within the same lease. Under a short lease, a lifetime is 1 s."""
+    def refresh_short_lease(self) -> None:
+        """Call this at each heartbeat: under a short lease, a lifetime is 1 s."""
+        if self._leased_until <= self._clock.now() + SHORT_LEASE_S:
+            self._refresh()
+
+    def refresh_long_lease(self) -> None:
+        """Call this each second: a long lease outlasts `LIFETIME_MAX_S`."""
+        if self._leased_until > self._clock.now() + LEASE_S:
+            self._refresh()
+
+    def _refresh(self) -> None:
         for instance in self._holders:
             try:
                 self._hold(instance.run.task.address)
@@ -106,7 +120,8 @@ class HeldAddresses:
 
     def _hold(self, address: str) -> None:
         """Errors: CannotStart."""
+        until = min(self._leased_until, self._clock.now() + LIFETIME_MAX_S)
         try:
-            self._addresses.hold(address, self._leased_until)
+            self._addresses.hold(address, until)
         except OSError as error:
             raise CannotStart(f"cannot get address {address}: {error.strerror}") from error

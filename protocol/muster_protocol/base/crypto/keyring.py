@@ -76,6 +76,9 @@ AUTHORITY_SERIAL: Final = Derivation(b"muster certificate authority serial", 19)
 FILE_KEY: Final = Derivation(b"muster file key", 32)
 """The AES-256-GCM-SIV key for the secret files of programs in the store."""
 
+KEEPER_KEY: Final = Derivation(b"muster keeper key", 32)
+"""Authenticates the packets of keepers. They and the workers get this key, and not the secret."""
+
 
 def derive(
     row: Derivation, secret: bytes, label: str, *, salt: bytes | None = None, extra: bytes = b""
@@ -131,6 +134,7 @@ class Keyring:
         host has no cipher for them."""
         self.label = label
         self.keys = tuple(Key.of(_sized(secret), label) for secret in secrets)
+        self.keeper_keys = tuple(derive(KEEPER_KEY, key.secret, label) for key in self.keys)
         self._by_id = {bytes.fromhex(key.id): key for key in self.keys}
         if not 1 <= len(self.keys) <= SECRETS_MAX:
             raise IdentityError(
@@ -259,6 +263,7 @@ class InsecureKeys:
 
     def __init__(self, *, label: str) -> None:
         self.label = label
+        self.keeper_keys = (derive(KEEPER_KEY, bytes(SECRET_BYTES), label),)
         self._id = hashlib.sha256(b"muster insecure\0" + label.encode()).digest()[:3]
 
     @property

@@ -183,6 +183,9 @@ class PacketKeys(Protocol):
     @property
     def primary(self) -> PacketKey: ...
 
+    @property
+    def keeper_keys(self) -> tuple[bytes, ...]: ...
+
     def find(self, key_id: bytes) -> PacketKey | None: ...
 
 

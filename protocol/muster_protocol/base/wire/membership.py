@@ -37,15 +37,10 @@ import msgspec
 
 from muster_protocol.base.wire.framing import Decoder, encode
 from muster_protocol.base.wire.heartbeats import HeartbeatMessage
+from muster_protocol.base.wire.keepers import RelayedMessage
 from muster_protocol.errors import RemoteError
 from muster_protocol.limits import META_BYTES_MAX, PUSH_PULL_MEMBERS_MAX
-from muster_protocol.types import (
-    NO_CLUSTER,
-    Address,
-    NameText,
-    NodeId,
-    OptionalHexId,
-)
+from muster_protocol.types import NO_CLUSTER, Address, NameText, NodeId, OptionalHexId
 
 INCARNATION_END: Final = 2**48
 """No incarnation reaches this: with one refutation per millisecond it takes nine thousand years."""
@@ -292,7 +287,7 @@ class _Kind(msgspec.Struct, array_like=True):
     kind: int
 
 
-_PacketMessage = MembershipMessage | HeartbeatMessage
+_PacketMessage = MembershipMessage | HeartbeatMessage | RelayedMessage
 _MESSAGES: Final[Decoder[_PacketMessage]] = Decoder(_PacketMessage)
 _TABLES: Final[Decoder[SyncTable]] = Decoder(SyncTable)
 _KINDS: Final[Decoder[_Kind]] = Decoder(_Kind)
@@ -301,7 +296,9 @@ _KNOWN_KINDS: Final = frozenset(
 )
 
 
-def decode_message(raw: msgspec.Raw | bytes) -> MembershipMessage | HeartbeatMessage:
+def decode_message(
+    raw: msgspec.Raw | bytes,
+) -> MembershipMessage | HeartbeatMessage | RelayedMessage:
     """Decode one message of a packet.
 
     Errors: RemoteError "unknown-kind" for a kind that a newer minor version may have added,

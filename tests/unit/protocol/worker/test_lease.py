@@ -41,7 +41,7 @@ class Host:
 
     def ack(self, beat: Heartbeat, voter: ObserverId, *, is_stopping: bool = False) -> None:
         ack = HeartbeatAck(SESSION, beat.number, voter, is_stopping)
-        self.lease.short.acknowledged(ack, now=self.now)
+        self.lease.earlier.short.acknowledged(ack, now=self.now)
 
     def run(self, for_s: float, *voters: ObserverId) -> None:
         for _ in range(round(for_s / 0.2)):
@@ -63,7 +63,7 @@ def bound() -> Host:
 def test_the_default_sends_no_heartbeats() -> None:
     lease = new_lease(DaemonNotice())
     lease.renewed(1.0, Extension(), now=1.0)
-    assert lease.heartbeat_at is None
+    assert lease.earlier.heartbeat_at is None
     assert (lease.stop_at, lease.kill_at, lease.ends_at) == (7.5, 8.75, 9.0)
 
 
@@ -109,11 +109,11 @@ def test_a_stopping_observer_does_so_at_once(bound: Host) -> None:
 
 
 def test_only_an_observer_releases_the_worker(bound: Host) -> None:
-    bound.lease.notified(DaemonNotice(), needs_extension=True)
+    bound.lease.earlier.notified(DaemonNotice(), needs_extension=True)
     beat = bound.beat(C, ObserverId(A.node, 2))
     assert (beat.binding, bound.left_s) == (None, 1.8)
     bound.ack(beat, B)
-    assert (bound.left_s, bound.lease.heartbeat_at) == (8.0, None)
+    assert (bound.left_s, bound.lease.earlier.heartbeat_at) == (8.0, None)
 
 
 def test_a_late_acknowledgement_revives_nothing(bound: Host) -> None:
@@ -149,30 +149,30 @@ def test_a_unit_starts_once_the_observers_allow_it_more_time(bound: Host, task: 
 
 def test_an_extension_counts_once_the_record_has_it() -> None:
     lease = new_lease(DaemonNotice())
-    lease.notified(RESTARTING, needs_extension=True)
+    lease.earlier.notified(RESTARTING, needs_extension=True)
     lease.renewed(1.0, Extension(), now=1.0)
     assert lease.ends_at == 9.0
-    lease.renewed(2.0, lease.extension, now=2.0)
+    lease.renewed(2.0, lease.earlier.extension, now=2.0)
     assert (lease.ends_at, lease.failover) == (26.0, FailoverTime(30.0, False, Fallback.RESTART))
 
 
 def test_an_extension_ends_with_a_prompt_reply_through_the_new_daemon() -> None:
     lease = new_lease(DaemonNotice())
-    lease.notified(RESTARTING, needs_extension=True)
-    stored = lease.extension
+    lease.earlier.notified(RESTARTING, needs_extension=True)
+    stored = lease.earlier.extension
     lease.renewed(1.0, stored, now=1.0)
-    lease.notified(DaemonNotice(), needs_extension=True)
+    lease.earlier.notified(DaemonNotice(), needs_extension=True)
     lease.renewed(12.0, stored, now=19.0)
-    assert (lease.ends_at, lease.extension) == (36.0, stored)
+    assert (lease.ends_at, lease.earlier.extension) == (36.0, stored)
     lease.renewed(20.0, stored, now=20.1)
-    assert (lease.ends_at, lease.extension) == (28.0, Extension(2, is_wanted=False))
-    lease.notified(RESTARTING, needs_extension=True)
+    assert (lease.ends_at, lease.earlier.extension) == (28.0, Extension(2, is_wanted=False))
+    lease.earlier.notified(RESTARTING, needs_extension=True)
     lease.renewed(21.0, stored, now=21.0)
     assert lease.ends_at == 29.0, "that record is about to be changed by the withdrawal"
 
 
 def test_a_host_without_programs_asks_for_no_extension() -> None:
     lease = new_lease(DaemonNotice())
-    lease.notified(RESTARTING, needs_extension=False)
-    assert lease.extension == Extension()
-    assert lease.short.ends_at == math.inf
+    lease.earlier.notified(RESTARTING, needs_extension=False)
+    assert lease.earlier.extension == Extension()
+    assert lease.earlier.short.ends_at == math.inf

@@ -1,0 +1,1 @@
+"""`muster-keeper`, the small process that grants the leases of workers."""
