@@ -447,6 +447,7 @@ class ProgramLeader(Agent):
                 settings = self._node.config.cluster
                 director = Director(
                     now=self._clock.now(),
+                    term=leadership.term,
                     strategy=settings.placement,
                     boot_s=settings.hosts_boot_within_s,
                     trials=Trials(

@@ -84,6 +84,8 @@ class Link(Protocol):
 
     def complete(self, renew: WorkerRenewal) -> WorkerRenewal: ...
 
+    def refresh_names(self, reply: RenewalReply) -> None: ...
+
     def renew_locally(
         self, renew: WorkerRenewal, send: Callable[[RenewalReply | Poke], object]
     ) -> None: ...
@@ -156,6 +158,7 @@ class RenewalRelay:
     def _answered(self, reply: RenewalReply | Poke) -> None:
         if isinstance(reply, RenewalReply):
             self._unanswered_since = None
+            self._link.refresh_names(reply)
             reply = msgspec.structs.replace(
                 reply, address=self._link.host_address, members=self._link.member_addresses
             )

@@ -58,6 +58,7 @@ from muster_protocol.programs.failover import (
     timeout_of,
 )
 from muster_protocol.programs.images import ImageLookup
+from muster_protocol.programs.listings import Receipt
 from muster_protocol.programs.terms import KeeperNotice
 from muster_protocol.scheduler.overview import OVERVIEWS, Overview, OverviewRequest
 from muster_protocol.store.quorum import Standing
@@ -126,7 +127,7 @@ class WorkerLink(Agent):
         self._notices = RateLimitedNotices(clock, functools.partial(node.log, self.name))
         self.data = VolumeLink(clock, self.streams, self.addresses, self.greet_worker)
         self.send_code = functools.partial(send_code, node, self.greet_worker)
-        self.names = LatestNames(clock, self.overview)
+        self.names = LatestNames(clock, self.overview, self._leased_session)
         self._to_leader: PeerConnection | None = None
         """Left open for the next query: to greet takes more time than to answer."""
         self.heartbeats = Heartbeats(node, self._acknowledged)
@@ -224,6 +225,7 @@ class WorkerLink(Agent):
         verify: bool = False,
         images: tuple[ImageLookup, ...] = (),
         routes: bool = False,
+        receipt: Receipt | None = None,
         deadline: float,
     ) -> Overview:
         """The leader's view of all programs. `explain`: a program for which it evaluates all
@@ -232,7 +234,7 @@ class WorkerLink(Agent):
 
         Errors: Refused("not-quorate", "timed-out").
         """
-        ask = OverviewRequest(explain, balance, sync, names, verify, images, routes)
+        ask = OverviewRequest(explain, balance, sync, names, verify, images, routes, receipt)
         while True:
             verdict = self._node.verdict()
             if not verdict.may_act and self.clock.now() >= self._began + STARTUP_GRACE_S:
@@ -510,6 +512,14 @@ class WorkerLink(Agent):
         if names := sorted({state.name for state in before.states} - running):
             fields = {"programs": ", ".join(names)}
             self._node.log(self.name, Notify("programs.lease.lapsed", Severity.WARNING, fields))
+
+    def _leased_session(self) -> str:
+        return self.renewal.session if self.renewal is not None and self.is_leased else ""
+
+    def refresh_names(self, reply: RenewalReply) -> None:
+        """Keep the names current while the leader answers this host's worker."""
+        if features.HELD_LISTS.in_cluster(self._node.cluster_version()):
+            self.names.renewed(reply)
 
     def renew_locally(
         self, renew: WorkerRenewal, send: Callable[[RenewalReply | Poke], object]

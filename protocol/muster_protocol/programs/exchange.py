@@ -513,6 +513,8 @@ class RenewalReply(msgspec.Struct, frozen=True, array_like=True, tag=2):
     An earlier worker ignores them."""
     offer: LeaseOffer | None = None
     """Set from `features.KEEPERS` on. Without it, a worker asks for no other terms."""
+    wants_names: bool = False
+    """The worker's own daemon should fetch and acknowledge the names of programs (`listings`)."""
 
 
 class Poke(msgspec.Struct, frozen=True, array_like=True, tag=3):

@@ -41,6 +41,7 @@ class Code(enum.StrEnum):
     GPUS_RESERVED = "gpus-reserved"
     PORT_TAKEN = "port-taken"
     PORT_BUSY = "port-busy"
+    STILL_LISTED = "still-listed"
     NO_REPLICA = "no-replica"
     COPYING = "copying"
     CONVERTING = "converting"

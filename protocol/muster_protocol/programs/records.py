@@ -30,6 +30,7 @@ also one that does not know them.
     data/NAME            the newest replica of a program's volume, written by the leader alone
     removed/DIGEST       `RemovedVolume`: the hosts with a removed program's newest data
     routes               the program that last claimed a route; see `routes.LAST_CLAIM`
+    listed/NAME          its ports that an ingress may still use; see `listings.LISTED`
     ingress              `IngressReport`: the certificates, written for the ingress
     cluster              the id of the cluster in which these programs run
     resume               the id of another one in which an operator lets them run

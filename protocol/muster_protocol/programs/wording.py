@@ -24,6 +24,7 @@ SENTENCES: Final = {
     Code.GPUS_BUSY: "its GPUs are in use",
     Code.GPUS_RESERVED: "its free GPUs are reserved for programs that come first",
     Code.PORT_TAKEN: "{program} has port {port} there",
+    Code.STILL_LISTED: "it waits until {holder} on {host} has confirmed a newer list of backends",
     Code.PORT_BUSY: "{program} has not freed port {port} there yet",
     Code.NO_REPLICA: "it has no replica of its volume yet",
     Code.COPYING: "its data go there first{left}",

@@ -30,6 +30,7 @@ from muster_protocol.scheduler.former_cluster import FormerCluster
 from muster_protocol.scheduler.images import Images
 from muster_protocol.scheduler.instances import CLOCK_SKEW_S
 from muster_protocol.scheduler.keeper_queries import KeeperQueries
+from muster_protocol.scheduler.list_holders import ListHolders
 from muster_protocol.scheduler.member_updates import stale_updates
 from muster_protocol.scheduler.moves import MoveTracker
 from muster_protocol.scheduler.outcome import Outcome
@@ -69,6 +70,7 @@ class Director:
         self,
         *,
         now: float,
+        term: int = 0,
         strategy: Strategy = "weighted",
         boot_s: float = BOOT_S,
         trials: Trials | None = None,
@@ -97,13 +99,17 @@ class Director:
         self._pending = PendingPrograms()
         self._shard_signals = ShardSignals()
         self._checks = Checks()
+        self._lists = ListHolders(
+            self.worker_sessions, self._trials.cluster_version, term=term, now=now
+        )
         self._orders = Orders(
-            self._survey, self._checks, self._images, self._trials.cluster_version
+            self._survey, self._checks, self._images, self._lists, self._trials.cluster_version
         )
         self._overviews = Overviews(
             self._survey,
             self._checks,
             self._images,
+            self._lists,
             self._replicas,
             self._trials,
             self._rebalancing,
@@ -134,6 +140,7 @@ class Director:
         self._digests[session] = digest
         extension = stored.sessions[session].record.extension
         reply = RenewalReply(renew.number, session, digest, revision=revision, extension=extension)
+        reply = replace(reply, wants_names=self._lists.wants_names(session))
         if renew.orders_digest == digest:
             return reply
         orders = self._orders.write(outline, session, stored)
@@ -150,7 +157,7 @@ class Director:
         }
         changed = [session for session in digests if self._digests.get(session) != digests[session]]
         self._digests = digests
-        return changed
+        return list(dict.fromkeys((*changed, *filter(self._lists.awaits_names, digests))))
 
     # --- changes of the store ---------------------------------------------------------------
 
@@ -180,11 +187,13 @@ class Director:
         self._rebalancing.add_loads(hosts, now=now)
         may_assign = now - self._since >= NEW_LEADER_DELAY_S or self._is_failing_over(stored)
         shortages = self._shortages(stored, names, now) if may_assign else self.outcome.shortages
+        changes += self._lists.update(stored, names, now)
         decision = Decision(
             pending,
             hosts,
             states,
             self._replicas,
+            lists=self._lists,
             rollouts=self._trials.rollouts(pending),
             checks=self._checks.since,
             missed=self.outcome.missed,

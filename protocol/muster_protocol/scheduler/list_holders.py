@@ -241,8 +241,8 @@ class ListHolders:
         return reason
 
     def why_not_withdraw(self, name: str) -> Reason:
-        """Why a program should go on instead of stopping for a gated start, which would have to
-        wait for a silent ingress; "" if there is none."""
+        """Why a program should not stop for a gated start or an eviction: a silent ingress would
+        not learn of its next instance. "" if there is no such ingress."""
         for front in self._fronts.values():
             is_silent = self._now - front.asked_at >= SILENT_AFTER_S and not self._is_old(front)
             if is_silent and any(each.program == name for each in front.at(*front.places)):

@@ -17,6 +17,7 @@ from muster_protocol.programs.exchange import FinalStep, Gpu, HostData, Instance
 from muster_protocol.programs.failover import FailoverTime
 from muster_protocol.programs.images import HostImage, ImageLookup
 from muster_protocol.programs.ingress import IngressReport
+from muster_protocol.programs.listings import Receipt, Stamp
 from muster_protocol.programs.reasons import Cause, Code, Plain, Reason, cause_of
 from muster_protocol.programs.records import (
     Allocation,
@@ -60,6 +61,8 @@ class OverviewRequest(msgspec.Struct, frozen=True, array_like=True, tag=4):
     """Lookups for the hosts. The request is repeated until `Overview.images` has their results."""
     routes: bool = False
     """Send only `Overview.routes` and `Overview.leased`."""
+    receipt: Receipt | None = None
+    """With `names` or `routes`: this holder wants to keep the list without a leader."""
 
 
 class InstanceView(msgspec.Struct, frozen=True, array_like=True):
@@ -264,6 +267,8 @@ class Overview(msgspec.Struct, frozen=True, array_like=True, tag=5):
     pause: StoredRecord[Pause] | None = None
     former_hosts: tuple[NodeId, ...] = ()
     """While the programs are on hold: the hosts that still run those of the former cluster."""
+    stamp: Stamp | None = None
+    """For `OverviewRequest.receipt`. None if the list has to expire."""
 
 
 OVERVIEWS: Final[Decoder[Overview]] = Decoder(Overview)

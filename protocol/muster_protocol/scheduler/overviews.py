@@ -21,6 +21,7 @@ from muster_protocol.scheduler.host_notes import (
 )
 from muster_protocol.scheduler.hosts import Hosts
 from muster_protocol.scheduler.images import Images
+from muster_protocol.scheduler.list_holders import ListHolders
 from muster_protocol.scheduler.names import named_programs
 from muster_protocol.scheduler.outcome import Outcome
 from muster_protocol.scheduler.overview import (
@@ -49,6 +50,7 @@ class Overviews(msgspec.Struct, frozen=True):
     survey: Survey
     checks: Checks
     images: Images
+    lists: ListHolders
     replicas: Replicas
     trials: Trials
     rebalancing: Rebalancing
@@ -65,10 +67,16 @@ class Overviews(msgspec.Struct, frozen=True):
     ) -> Overview:
         """`stored` may be newer than `outcome`."""
         if ask.names:
-            return Overview(is_leader=True, names=self._named_programs(stored, outcome))
+            named = self._named_programs(stored, outcome)
+            stamp = self.lists.stamp_names(ask.receipt, named, stored, now) if ask.receipt else None
+            return Overview(is_leader=True, names=named, stamp=stamp)
         if ask.routes:
             leased = tuple(NodeId(entry.record.node) for entry in stored.sessions.values())
-            return Overview(is_leader=True, routes=self._routes(stored, outcome), leased=leased)
+            views = self._routes(stored, outcome)
+            stamp = (
+                self.lists.stamp_routes(ask.receipt, views, stored, now) if ask.receipt else None
+            )
+            return Overview(is_leader=True, routes=views, leased=leased, stamp=stamp)
         hosts = self.survey.hosts(stored, names, outcome)
         self.replicas.request_snapshot(ask.sync, stored, verify=ask.verify)
         replicas = self.replicas.for_query(stored, hosts)

@@ -139,6 +139,7 @@ class Plan:
         elif (
             instance not in self._wanted
             or self._stored.is_evicted(entry)
+            or entry.revision in self._decision.lists.overdue
             or self._must_leave(instance, allocation)
         ):
             self._decision.leaving[instance] = None
@@ -227,8 +228,7 @@ class Plan:
         """Whether an outdated group replaces only some members, now or once its host is ready."""
         decision = self._decision
         program = self._kinds[instance[0]].program
-        needs_snapshot = any(isinstance(c, KeptSnapshot) for c in self._constraints[instance[0]])
-        if not program.in_place_since or needs_snapshot:
+        if not program.in_place_since or self._starts_gated(instance[0]):
             return False
         if decision.state(instance) is None:
             return True  # its host has not reported to this leader yet
@@ -239,6 +239,8 @@ class Plan:
             return False
         if own.why_not:  # another host was faster, for example with the image
             decision.notes[instance] = own.why_not
+        elif reason := self._why_still_listed(instance[0], own.node):
+            decision.notes[instance] = reason
         else:
             self.updates[instance] = update
         return True
@@ -280,6 +282,9 @@ class Plan:
         if choice is not None and allocation.unfenced:
             decision.notes[instance] = decision.fencing.wait(name, allocation)
             choice = None
+        if choice is not None and (reason := self._why_still_listed(name, choice.node)):
+            decision.notes[instance] = reason
+            choice = None
         if choice is not None:
             self._start(instance, allocation, choice, end_signals)
             return True
@@ -288,6 +293,14 @@ class Plan:
         decision.notes.setdefault(instance, say(Code.NEW_LEADER))
         kind.on_unassigned(decision, instance, allocation)
         return False
+
+    def _starts_gated(self, name: str) -> bool:
+        return any(isinstance(each, KeptSnapshot) for each in self._constraints[name])
+
+    def _why_still_listed(self, name: str, node: str) -> Reason:
+        program = self._kinds[name].program
+        is_gated = self._starts_gated(name)
+        return self._decision.lists.why_not_start(name, program, node, is_gated=is_gated)
 
     def _why_on_hold(self) -> Reason:
         """Why no program starts in a recovered or restored cluster; "" if they do."""

@@ -16,7 +16,13 @@ from muster_protocol.programs.wording import say
 from muster_protocol.scheduler.gpus import is_queued
 from muster_protocol.scheduler.placement import NAMED_MAX, SLOW_CHECK
 
-_WAITS: Final = (Code.CHECKING, Code.NEW_LEADER, Code.FORMER_CLUSTER, Code.FENCING)
+_WAITS: Final = (
+    Code.CHECKING,
+    Code.NEW_LEADER,
+    Code.FORMER_CLUSTER,
+    Code.FENCING,
+    Code.STILL_LISTED,
+)
 
 
 class Step(msgspec.Struct, frozen=True):

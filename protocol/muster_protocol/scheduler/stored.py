@@ -22,6 +22,7 @@ import msgspec
 from msgspec.structs import replace
 
 from muster_protocol.errors import Refused, RemoteError
+from muster_protocol.programs.listings import LISTED, LISTED_RECORDS, ListedPorts
 from muster_protocol.programs.records import (
     ALLOCATIONS,
     CLUSTER,
@@ -56,7 +57,7 @@ from muster_protocol.store.listing import items as items
 InstanceKey = tuple[str, str]
 """An instance of a program: the program's name, and its slot."""
 
-_DECODERS: Final = {**DECODERS, ROLLOUTS: ROLLOUT_RECORDS}
+_DECODERS: Final = {**DECODERS, ROLLOUTS: ROLLOUT_RECORDS, LISTED: LISTED_RECORDS}
 
 
 class StoredPrograms(msgspec.Struct, frozen=True):
@@ -84,6 +85,7 @@ class StoredPrograms(msgspec.Struct, frozen=True):
     rollouts: Mapping[str, StoredRecord[Rollout]] = {}
     updates: Mapping[InstanceKey, StoredRecord[Update]] = {}
     """They are applied to `allocations` already."""
+    listed: Mapping[str, StoredRecord[ListedPorts]] = {}
     former_sessions: Mapping[str, StoredRecord[WorkerSession]] = {}
     pause: StoredRecord[Pause] | None = None
 
@@ -164,6 +166,7 @@ class StoredReader:
             earlier=listings[UNDO].entries,
             data=listings[DATA].entries,
             fences=listings[FENCES].entries,
+            listed=listings[LISTED].entries,
             rollouts=listings[ROLLOUTS].entries,
             former_sessions=listings[FORMER_SESSIONS].entries,
             pause=listings[PAUSES].entries.get(PAUSE.removeprefix(PAUSES)),
