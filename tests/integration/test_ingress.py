@@ -157,6 +157,30 @@ def test_visitors_notice_nothing_without_a_leader_or_a_daemon(make_cluster):
     assert restarted.is_running()
 
 
+def test_a_dead_host_that_stays_listed_fails_no_request(make_cluster):
+    """A frozen server with a full backlog drops SYNs and closes nothing, as a dead host does."""
+    sites = Sites(make_cluster(2))
+    second = sites.cluster.nodes[1]
+    sites.enable("--internal", "*", "--on", "n1")
+    sites.trust_ingress()
+    sites.run("shop", 18000, "--replicas", 2)
+    sites.serial("shop.test")
+    wait_for(lambda: sites.request("shop.test")["node"] == "n2", TIMEOUT_S, "n2 gets no request")
+    children = psutil.Process(second.worker.pid).children(recursive=True)
+    (server,) = (each for each in children if each.cmdline()[1:2] == [str(WEB_SITE)])
+    second.kill()
+    with ThreadPoolExecutor(12) as pool:
+        list(pool.map(sites.request, ["shop.test"] * 24))  # this leaves idle connections
+        server.suspend()
+        with contextlib.suppress(TimeoutError):
+            for _ in range(2_000):
+                socket.create_connection((second.host, 18000), 1.5).close()
+        answers = list(pool.map(sites.request, ["shop.test"] * 12, ["GET", "POST"] * 6))
+    server.resume()
+    assert [each if isinstance(each, int) else each["node"] for each in answers] == ["n1"] * 12
+    wait_for(lambda: sites.request("shop.test")["node"] == "n2", TIMEOUT_S, "n2 stays out")
+
+
 def test_the_later_chain_is_served_and_expires_with_its_intermediate(make_cluster, tmp_path):
     sites = Sites(make_cluster(1))
     write_chain(tmp_path / "old", leaf=(-9, 5))
