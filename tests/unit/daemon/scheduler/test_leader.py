@@ -53,6 +53,7 @@ class Term:
     """A `Leadership` over a store in memory."""
 
     is_store_full = is_out_of_reach = False
+    term = 1
 
     def __init__(self, registry: Registry) -> None:
         self.registry = registry

@@ -113,6 +113,7 @@ async def carrying(site: Site) -> AsyncIterator[None]:
         streams=site,
         voters=lambda: {A: ADDRESS, B: ADDRESS},
         complete=lambda renew: replace(renew, load=HostLoad(nearness=0.8)),
+        refresh_names=lambda _reply: None,
         renew_locally=lambda renew, send: site.taken.append(renew),
         data=site,
         host_address="",
