@@ -311,7 +311,7 @@ def test_a_rollout_says_that_the_hosts_for_its_snapshot_are_drained(monkeypatch)
 
 
 @pytest.mark.parametrize(("full_hosts", "code"), [(1, 2), (2, 1)])
-def test_a_rollout_needs_only_one_keeper_with_free_space(monkeypatch, full_hosts, code):
+def test_a_rollout_needs_only_one_custodian_with_free_space(monkeypatch, full_hosts, code):
     site = running_first(monkeypatch, *VOLUME)
     hosts = site.hosts
     full = [each.node for each in hosts.hosts if not each.processes][:full_hosts]
@@ -332,7 +332,7 @@ def test_a_rollout_needs_only_one_keeper_with_free_space(monkeypatch, full_hosts
     assert (outcome.code == 0) if code == 2 else ("its disk is full" in outcome.stderr)
 
 
-def test_a_slow_copy_to_a_second_keeper_does_not_keep_the_program_down(monkeypatch):
+def test_a_slow_copy_to_a_second_custodian_does_not_keep_the_program_down(monkeypatch):
     site = running_first(monkeypatch, *VOLUME)
     site.begin(Release(2, "hangs"))
     site.run(3.0)

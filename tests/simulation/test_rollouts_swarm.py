@@ -70,13 +70,13 @@ class Story:
         return host
 
     @property
-    def keepers(self):
+    def custodians(self):
         nodes = self.cluster.stored().allocations["wiki", "0"].record.origin.kept_on
         return [host for host in self.cluster.hosts if host.node in nodes]
 
     @property
-    def keeper(self):
-        return self.keepers[0]
+    def custodian(self):
+        return self.custodians[0]
 
     def overview(self, **asked):
         cluster = self.cluster
@@ -92,7 +92,7 @@ def test_a_failed_version_leaves_its_data_aside_and_the_good_one_has_all_of_its_
     story = Story()
     story.deploy("hangs")
     tried_on = story.host.node
-    kept = story.cluster.disks[story.keeper.node]["wiki"].writes
+    kept = story.cluster.disks[story.custodian.node]["wiki"].writes
     story.run(30.0, lambda: story.code == 0)
     assert kept & ~story.cluster.disks[story.host.node]["wiki"].writes == 0
     assert "set aside on" in story.rollout.failure.note
@@ -108,11 +108,11 @@ def test_a_version_gets_its_name_and_its_replicas_only_with_its_verdict():
     story.deploy("good")
     story.cluster.commit_s = lambda: 2.0  # so that it is healthy for a while before that is stored
     story.run(1.0)
-    kept = story.cluster.disks[story.keeper.node]["wiki"]
+    kept = story.cluster.disks[story.custodian.node]["wiki"]
     assert (story.code, story.rollout.state, story.names()) == (2, "trial", ())
     story.run(20.0)
     assert story.names() == (story.host.node,)
-    assert any(story.cluster.disks[each.node]["wiki"].mark > kept.mark for each in story.keepers)
+    assert any(story.cluster.disks[each.node]["wiki"].mark > kept.mark for each in story.custodians)
 
 
 def test_a_trial_goes_on_elsewhere_once_a_third_host_has_the_snapshot():
@@ -148,7 +148,7 @@ def test_the_death_of_one_host_with_the_snapshot_does_not_block_the_rollback(dea
     story = Story()
     for _ in range(deployments):
         story.deploy("hangs")
-    story.cluster.reboot(story.keepers[dead], 1_000.0)
+    story.cluster.reboot(story.custodians[dead], 1_000.0)
     story.run(40.0)
     assert story.code == 0
 
@@ -165,7 +165,7 @@ def test_a_rollout_survives_any_host_that_dies_while_the_old_version_stops(dead)
 def test_a_rollback_waits_for_the_only_host_with_the_snapshot():
     story = Story(hosts=2)
     story.deploy("hangs")
-    story.cluster.reboot(story.keeper, 60.0)
+    story.cluster.reboot(story.custodian, 60.0)
     story.run(50.0)
     assert story.code is None
     assert code_of(story.cluster.leader.director.outcome.notes["wiki", "0"]) is Code.AWAITS_SNAPSHOT

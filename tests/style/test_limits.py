@@ -233,14 +233,14 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
         "an instance leaves DNS before it is stopped": [
             protocol("scheduler.withdrawals:WITHDRAWAL_S")],
         "wait for a host that keeps the snapshot for a rollback": [
-            protocol("scheduler.trials:NO_KEEPER_TIMEOUT_S")],
+            protocol("scheduler.trials:NO_CUSTODIAN_TIMEOUT_S")],
         "declarations in the history": [protocol("programs.history:DECLARATIONS_MAX")],
         "unit that was stopped by hand": [daemon("worker.systemd.units:RESTART_GRACE_S")],
         "group member that restarts alone": [protocol("scheduler.instances:FAILURES_MAX")],
         "an instance on trial waits for a host that its options allow": [
             protocol("scheduler.trials:MISPLACED_TIMEOUT_S")],
         "a program that is down waits for a second copy of its snapshot": [
-            protocol("scheduler.replicas:SECOND_KEEPER_TIMEOUT_S")],
+            protocol("scheduler.replicas:SECOND_CUSTODIAN_TIMEOUT_S")],
         "hosts compare images that are not pinned": [
             daemon("worker.containers.image_lookups:TAG_INTERVAL_S")],
         "hosts check that they have a pinned image": [

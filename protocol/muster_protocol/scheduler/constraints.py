@@ -18,11 +18,11 @@ from muster_protocol.programs.rollouts import has_good_data
 from muster_protocol.programs.wording import say
 from muster_protocol.scheduler.decision import Decision
 from muster_protocol.scheduler.placement import Choice, reasons, summary
-from muster_protocol.scheduler.replicas import KEEPERS
+from muster_protocol.scheduler.replicas import CUSTODIANS
 from muster_protocol.scheduler.stored import InstanceKey
 from muster_protocol.types import NodeId
 
-NEEDS_KEEPER: Final = "the new version starts once other hosts have a snapshot"
+NEEDS_CUSTODIAN: Final = "the new version starts once other hosts have a snapshot"
 
 
 class Constraint:
@@ -213,24 +213,24 @@ class KeptSnapshot(Volume):
         if decision.stored.is_gated(instance):
             return True  # the snapshot is kept already
         lacks = decision.replicas.request_replica(instance, allocation)
-        keepers = [node for node, reason in lacks.items() if not reason]
-        if len(keepers) >= (1 if instance in decision.previous_leaving else KEEPERS):
+        custodians = [node for node, reason in lacks.items() if not reason]
+        if len(custodians) >= (1 if instance in decision.previous_leaving else CUSTODIANS):
             return True
-        if note := self._coming_keeper(instance, lacks):
+        if note := self._coming_custodian(instance, lacks):
             decision.notes[instance] = note
             return False
-        if not keepers:
+        if not custodians:
             choices = decision.hosts.evaluate(self._name, self._program)
             causes = {each.node: each.why_not for each in choices}
-            self._note_no_keeper(
+            self._note_no_custodian(
                 instance, {n: causes.get(n) or reason for n, reason in lacks.items()}
             )
-        return bool(keepers)
+        return bool(custodians)
 
-    def _coming_keeper(self, instance: InstanceKey, lacks: Mapping[NodeId, Reason]) -> Reason:
+    def _coming_custodian(self, instance: InstanceKey, lacks: Mapping[NodeId, Reason]) -> Reason:
         """The note about a host that will soon have a replica; "" if there is none."""
         decision = self._decision
-        if not decision.replicas.has_chosen_keepers(instance, self._program):
+        if not decision.replicas.has_chosen_custodians(instance, self._program):
             return say(Code.CHECKING)
         for node, reason in lacks.items():
             if code_of(reason) is Code.COPYING:
@@ -246,12 +246,12 @@ class KeptSnapshot(Volume):
         if allocation.session or any(code_of(each.why_not) is Code.UNCHECKED for each in choices):
             self._copying = ""
         else:
-            self._copying = self._decision.replicas.add_keeper(
+            self._copying = self._decision.replicas.add_custodian(
                 self._name, self._program, allocation
             )
         if not (self._copying or self._only_holder(allocation)):
             return choices
-        return [replace(each, why_not=each.why_not or NEEDS_KEEPER) for each in choices]
+        return [replace(each, why_not=each.why_not or NEEDS_CUSTODIAN) for each in choices]
 
     def on_unassigned(self, instance: InstanceKey, allocation: Allocation) -> None:
         decision = self._decision
@@ -259,7 +259,7 @@ class KeptSnapshot(Volume):
             decision.notes[instance] = self._copying
             decision.refused.pop(instance, None)
         elif instance in decision.refused and self._only_holder(allocation):
-            self._note_no_keeper(instance, decision.hosts.answers(self._name, self._program))
+            self._note_no_custodian(instance, decision.hosts.answers(self._name, self._program))
         else:
             super().on_unassigned(instance, allocation)
 
@@ -276,7 +276,7 @@ class KeptSnapshot(Volume):
         choice = self._decision.replicas.choose(self._name, self._program, allocation)
         return choice.nodes[0] if len(choice.nodes) == 1 and not choice.origin.is_told else ""
 
-    def _note_no_keeper(self, instance: InstanceKey, whys: Mapping[NodeId, Reason]) -> None:
+    def _note_no_custodian(self, instance: InstanceKey, whys: Mapping[NodeId, Reason]) -> None:
         decision = self._decision
         named = [
             Choice(node, decision.hosts.name(node), reason, 0.0)
@@ -286,7 +286,7 @@ class KeptSnapshot(Volume):
         note = "no other host can keep a snapshot for the rollback"
         note += f" ({reasons(named)})" if named else ""
         decision.notes[instance] = summary(Plain(note), named)
-        decision.without_keeper[instance] = None
+        decision.without_custodian[instance] = None
 
 
 def _keeps_snapshot(decision: Decision, name: str, program: Program) -> bool:

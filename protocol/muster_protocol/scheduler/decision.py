@@ -101,7 +101,7 @@ class Decision:
         """The hosts where a unit runs, or which have an address, if there are too many."""
         self.missed: dict[InstanceKey, ReportedMisses] = {}
         """The scheduled jobs with a run that goes on or waits, and their last reported misses."""
-        self.without_keeper: dict[InstanceKey, None] = {}
+        self.without_custodian: dict[InstanceKey, None] = {}
         """The instances for whose rollback no other host can keep a snapshot."""
         self.on_trial: dict[str, None] = {}
         """The programs whose rollouts have to be followed."""

@@ -45,7 +45,7 @@ class Receivers(msgspec.Struct):
     is_urgent: bool = False
     """Somebody waits for a snapshot, as a backup does, and cannot wait for a host to boot."""
     trial_version: int = 0
-    """The version of the program that waits for `KEEPERS` replicas before its trial."""
+    """The version of the program that waits for `CUSTODIANS` replicas before its trial."""
     lack_gpus: bool = False
     """They could not run the program."""
 

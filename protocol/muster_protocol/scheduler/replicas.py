@@ -55,13 +55,13 @@ OLDER: Final = "its muster-worker is older: restart it"
 UNVERIFIED: Final = "its data were not verified, because one of the hosts has an older release"
 EDITED: Final = "its volume was edited while it was stopped"
 
-KEEPERS: Final = 2
+CUSTODIANS: Final = 2
 """So many other hosts keep the snapshot during a trial, if there are enough. Then the death of one
 does not block the rollback."""
 
-SECOND_KEEPER_TIMEOUT_S: Final = 30.0
-"""How long a program that is down waits for the copy to a second keeper. A full copy can take
-hours, and one keeper is enough for a rollback."""
+SECOND_CUSTODIAN_TIMEOUT_S: Final = 30.0
+"""How long a program that is down waits for the copy to a second custodian. A full copy can take
+hours, and one custodian is enough for a rollback."""
 
 
 class Replicas:
@@ -82,7 +82,7 @@ class Replicas:
         self._verify: dict[tuple[str, int], int] = {}
         """`DataOrder.verify`, by name and epoch."""
         self._events = VolumeEvents(sessions)
-        self._failed_keepers: dict[str, tuple[int, list[NodeId]]] = {}
+        self._failed_custodians: dict[str, tuple[int, list[NodeId]]] = {}
         """By program: the epoch of its last run, and the hosts that took no copy since."""
         self._failures: dict[str, dict[str, str]] = {}
         """`DataView.failure`, by program and name of the host."""
@@ -243,7 +243,7 @@ class Replicas:
             wanted = program.data.copies
             if receivers.trial_version == program.version:  # it cannot wait for a host to boot
                 receivers.to = tuple(each for each in receivers.to if each in hosts)
-                wanted = max(wanted, KEEPERS)
+                wanted = max(wanted, CUSTODIANS)
             others = {
                 each.node: each.why_not
                 for each in receivers.prefer_free_ports(choices, wanted)
@@ -389,15 +389,19 @@ class Replicas:
         self.hand_overs[name] = order
         return None, progress(volumes.get(order.node), target)
 
-    def add_keeper(self, name: str, program: Program, allocation: Allocation) -> Reason:
-        """Copy the data of a free program to one more host, if fewer than `KEEPERS` would keep them
+    def add_custodian(self, name: str, program: Program, allocation: Allocation) -> Reason:
+        """Copy the data of a free program to one more host, if fewer than `CUSTODIANS` keep them
         during its trial. Returns a note while that goes on; "" if no copy is needed or possible."""
         hosts = self._hosts
         data = self.choose(name, program, allocation)
-        if not 0 < len(data.nodes) <= KEEPERS or data.origin.is_told or data.origin.base == NO_MARK:
+        if (
+            not 0 < len(data.nodes) <= CUSTODIANS
+            or data.origin.is_told
+            or data.origin.base == NO_MARK
+        ):
             return ""
         down_since = max(program.declared_wall, allocation.ended.wall if allocation.ended else 0.0)
-        if len(data.nodes) > 1 and self._known.wall - down_since > SECOND_KEEPER_TIMEOUT_S:
+        if len(data.nodes) > 1 and self._known.wall - down_since > SECOND_CUSTODIAN_TIMEOUT_S:
             return ""
         volumes = self._volumes(name, program, allocation)
         former = self._previous_hand_overs.get(name)
@@ -424,14 +428,14 @@ class Replicas:
         """The hosts that have refused a copy since the program ended. A sender reports only its
         newest attempt, so two such hosts would otherwise take turns for ever."""
         epoch = allocation.ended.epoch if allocation.ended else 0
-        since, earlier = self._failed_keepers.get(name, (epoch, []))
+        since, earlier = self._failed_custodians.get(name, (epoch, []))
         latest = {each.node: each.why_not for data in reports if data for each in data.replicas}
         failed = [node for node in earlier if since == epoch and node not in latest]
         failed += [node for node, reason in latest.items() if reason]
-        self._failed_keepers[name] = epoch, failed
+        self._failed_custodians[name] = epoch, failed
         return failed
 
-    def has_chosen_keepers(self, instance: InstanceKey, program: Program) -> bool:
+    def has_chosen_custodians(self, instance: InstanceKey, program: Program) -> bool:
         """Whether `request_replica` has had its effect, which takes one more decision."""
         receivers = self._receivers.get(instance)
         return receivers is not None and receivers.trial_version == program.version
@@ -465,7 +469,7 @@ class Replicas:
         self, instance: InstanceKey, allocation: Allocation
     ) -> dict[NodeId, Reason]:
         """Why each other host that is there has no replica of a running program; "" if it has one.
-        From now on, `KEEPERS` hosts get one. Those that are away are replaced at once."""
+        From now on, `CUSTODIANS` hosts get one. Those that are away are replaced at once."""
         self._wanted_replicas[instance] = None
         lacks = self._lacks(instance, allocation)
         return {

@@ -68,7 +68,7 @@ from muster_protocol.types import NodeId
 REFUSAL_TIMEOUT_S: Final = 3.0
 """How long the hosts refuse a version until it has failed. Not all answer at the same time."""
 
-NO_KEEPER_TIMEOUT_S: Final = 15.0
+NO_CUSTODIAN_TIMEOUT_S: Final = 15.0
 """How long a rollout waits for a host that could keep its snapshot. The leader takes 10 s to notice
 that the one with the replica has died."""
 
@@ -307,8 +307,8 @@ class _Trial:
                 )
             elif reason := self._why_refused(instance):
                 yield self._failure(instance, reason), REFUSAL_TIMEOUT_S
-            elif instance in decision.without_keeper:
-                yield self._failure(instance, decision.notes[instance]), NO_KEEPER_TIMEOUT_S
+            elif instance in decision.without_custodian:
+                yield self._failure(instance, decision.notes[instance]), NO_CUSTODIAN_TIMEOUT_S
         yield from self._placement_failures()
 
     def _failed_member(self, instance: InstanceKey) -> str:
