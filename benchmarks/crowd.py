@@ -109,7 +109,9 @@ def start(
 
 def cpu_seconds(cluster: LocalCluster) -> float:
     """The CPU time of the daemons, the workers and their descendants, also of ended ones."""
-    started = (each for node in cluster.nodes for each in (node.process, node.worker) if each)
+    started = (
+        each for node in cluster.nodes for each in (node.process, node.worker, node.keeper) if each
+    )
     total_s = 0.0
     for parent in (psutil.Process(each.pid) for each in started):
         for process in (parent, *parent.children(recursive=True)):

@@ -1,13 +1,15 @@
-"""Idle CPU time with default and fast failover, beside release 0.4.0.
+"""Idle CPU time and memory with default and fast failover, beside release 0.5.0.
 
-Run by `make bench NAME=leases`. Each side has three hosts with a daemon, a worker and a program
-that sleeps. All sides idle in the same seconds. A host's figure includes its daemon and its worker.
+Run by `make bench NAME=leases`. Each side has three hosts with a program that sleeps, and all sides
+idle in the same seconds. A host's figures include its daemon, its worker and its keeper. Its memory
+counts the pages of files, such as the interpreter, once.
 """
 
 from __future__ import annotations
 
 import argparse
 import contextlib
+import itertools
 import signal
 import statistics
 import sys
@@ -16,14 +18,17 @@ import time
 from pathlib import Path
 from typing import Final
 
+import psutil
+
 from idle import cpu_seconds
-from muster.node.commands.local_cluster import LocalCluster, ask, wait_for
+from muster.node.commands.local_cluster import LocalCluster, LocalNode, ask, wait_for
 from muster_protocol.errors import MusterError
 from muster_protocol.programs.records import Program, Task
 from support.turns import compiled_release, three_nodes
-from testkit.recording import add_record_option, recording
+from testkit.recording import Record, add_record_option, recording
 
-RELEASE: Final = "0.4.0"
+RELEASE: Final = "0.5.0"
+SETTINGS: Final = ("default", "fast")
 SETTLE_S: Final = 20.0
 """The short lease begins after 10 s."""
 
@@ -41,10 +46,29 @@ def start_programs(cluster: LocalCluster) -> None:
     wait_for(all_run, 60.0, "not all programs run")
 
 
+def pids_of(node: LocalNode) -> list[int]:
+    return [each.pid for each in (node.process, node.worker, node.keeper) if each]
+
+
 def used_s(cluster: LocalCluster) -> float:
     """The mean of the hosts."""
-    pids = [pid for node in cluster.nodes for pid in (node.pid, node.worker.pid)]
-    return sum(map(cpu_seconds, pids)) / cluster.size
+    return statistics.mean(sum(map(cpu_seconds, pids_of(node))) for node in cluster.nodes)
+
+
+def memory_mib(node: LocalNode) -> float:
+    infos = [psutil.Process(pid).memory_info() for pid in pids_of(node)]
+    private = sum(each.rss - each.shared for each in infos)
+    return (private + max(each.shared for each in infos)) / 2**20
+
+
+def report(record: Record) -> None:
+    for setting, sides in record.samples.items():
+        for figure, ours in sides["muster"].items():
+            ratios = [a / b for a, b in zip(ours, sides[RELEASE][figure], strict=True)]
+            print(
+                f"{setting}, {figure}: {statistics.median(ours):.2f}; ÷ {RELEASE}: "
+                f"{statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
+            )
 
 
 def main() -> int:
@@ -60,35 +84,32 @@ def main() -> int:
             compiled_release(RELEASE) as release,
             contextlib.ExitStack() as stack,
         ):
-            sides = {}
-            for number, side in enumerate((RELEASE, "default", "fast")):
+            clusters = {}
+            for number, key in enumerate(itertools.product(SETTINGS, (RELEASE, "muster"))):
+                setting, side = key
                 packages = release if side == RELEASE else None
                 network = f"127.0.{81 + number}"
-                made = three_nodes(Path(directory, side), network, packages, has_workers=True)
-                sides[side] = stack.enter_context(made)
-                start_programs(sides[side])
-            for node in sides["fast"].nodes:
-                node.set("cluster", "failover", "fast")
-                node.signal(signal.SIGHUP)
+                made = three_nodes(Path(directory, *key), network, packages, has_workers=True)
+                clusters[key] = stack.enter_context(made)
+                start_programs(clusters[key])
+                for node in clusters[key].nodes:
+                    node.set("cluster", "failover", setting)
+                    node.signal(signal.SIGHUP)
             time.sleep(SETTLE_S)
             for _ in range(arguments.rounds):
-                before = {side: used_s(cluster) for side, cluster in sides.items()}
+                before = {key: used_s(cluster) for key, cluster in clusters.items()}
                 time.sleep(arguments.seconds)  # the measured interval
-                for side, cluster in sides.items():
-                    percent = (used_s(cluster) - before[side]) / arguments.seconds * 100
-                    record.add("idle", side, cpu=percent)
-            if any(ask(node, "status").failover.timeout_s > 3 for node in sides["fast"].nodes):
+                for key, cluster in clusters.items():
+                    percent = (used_s(cluster) - before[key]) / arguments.seconds * 100
+                    mib = statistics.mean(map(memory_mib, cluster.nodes))
+                    record.add(*key, cpu=percent, memory_mib=mib)
+            fast = (*clusters["fast", RELEASE].nodes, *clusters["fast", "muster"].nodes)
+            if any(ask(node, "status").failover.timeout_s > 3 for node in fast):
                 record.failures.append("a host had no short lease")
     except MusterError as error:
         print(f"bench leases: {error}", file=sys.stderr)
         return 1
-    samples = {side: figures["cpu"] for side, figures in record.samples["idle"].items()}
-    for side, percents in samples.items():
-        ratios = [ours / theirs for ours, theirs in zip(percents, samples[RELEASE], strict=True)]
-        print(
-            f"{side}: {statistics.median(percents):.2f} % of a core; ÷ {RELEASE}: "
-            f"{statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
-        )
+    report(record)
     return 1 if record.failures else 0
 
 

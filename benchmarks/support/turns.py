@@ -55,6 +55,8 @@ def three_nodes(
             node.start(environ)
             if has_workers:
                 node.worker = launch(WORKER, node.config_path, environ=environ)
+                if not release:
+                    node.start_keeper()
         cluster.wait_for_leader()
         wait_for(lambda: is_whole(cluster), WHOLE_WITHIN_S, "muster is not whole")
         wait_for(lambda: is_upgraded(cluster), WHOLE_WITHIN_S, "muster has not raised its version")

@@ -144,6 +144,7 @@ class Hosts:
         self._stack.callback(node.kill_host)  # its mounts end with its last process
         self._hosts[node].reconnect()
         node.start()
+        node.start_keeper()
         if node is not self._voter:
             prefix = *node.prefix, "sh", "-ec", IN_GROUP, group.name
             node.worker = launch(WORKER, node.config_path, environ=UNDER_SYSTEMD, prefix=prefix)

@@ -24,7 +24,7 @@ from testkit.rolling import elections, restart_one_by_one
 from testkit.takeover import ADDRESS, TIMEOUT_S, TIMEOUTS_S, Site, has_address, site
 
 NO_STREAMS_S: Final = 2.0
-"""Longer than an election timeout. After a few seconds more, the ordinary lease would lapse."""
+"""Longer than an election timeout."""
 
 STALL_S: Final = 1.0
 LOSS_PERCENT: Final = 5
@@ -90,11 +90,11 @@ def restart_all(hosts: Site, _arguments: argparse.Namespace) -> str:
 
 
 def stall(hosts: Site, arguments: argparse.Namespace) -> str:
-    """A daemon, a worker or both stand still."""
+    """A daemon, a worker or a whole host stands still."""
     for number, node in enumerate(in_turn(hosts, arguments.times)):
         hosts.settle()
-        both = [node.pid, node.worker.pid]
-        pids = [both[:1], both[1:], both][(number + number // 3) % 3]
+        host = [node.pid, node.worker.pid, node.keeper.pid]
+        pids = [host[:1], host[1:2], host][(number + number // 3) % 3]
         for pid in pids:
             os.kill(pid, signal.SIGSTOP)
         time.sleep(STALL_S)  # the stall itself

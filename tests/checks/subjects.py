@@ -34,6 +34,7 @@ SUBJECTS: Final = {
         status_page events metrics""",
     "ingress": "ingress",
     "joblib": "pool_data",
+    "keeper": "keeper*",
     "membership": """addresses dns finding gossip* host_names members membership_* namespaces
         topology""",
     "node": """accidents components_page dev dev_images idle setting_up start_refused
@@ -42,7 +43,7 @@ SUBJECTS: Final = {
     "programs": "cron deployments jobs programs scrambled_reasons",
     "runtime": "agents agents_page queue_* resources stuck_threads variable*",
     "scheduler": """deployments failover fencing gpus_swarm groups image_digests jobs maintenance
-        member_updates names ports programs* resolvers rollback_note rollouts* spread_*
+        keeper* member_updates names ports programs* resolvers rollback_note rollouts* spread_*
         verdicts""",
     "shared": "banlist shared_*",
     "signals": "built_in_signals router_*",

@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+from muster.entry_points import KEEPER
 from muster.node.commands.local_cluster import (
     DAEMON,
     WORKER,
@@ -52,9 +53,10 @@ class Host(LanHost):
         self._group = group
 
     def boot(self) -> None:
-        """Start the daemon and the worker."""
+        """Start the daemon, the keeper and the worker."""
         self.reconnect()
         self.start_daemon()
+        self.node.keeper = self._launch(KEEPER)
         self.node.worker = self._launch(WORKER)
 
     def start_daemon(self) -> None:
@@ -81,7 +83,7 @@ class Host(LanHost):
 
     def _kill(self) -> None:
         (self._group / "cgroup.kill").write_text("1")
-        for process in filter(None, (self.node.process, self.node.worker)):
+        for process in filter(None, (self.node.process, self.node.keeper, self.node.worker)):
             process.kill()  # it may not have entered the group yet
             process.wait()
         events = self._group / "cgroup.events"

@@ -81,7 +81,12 @@ class Nemesis:
             silences = {"killed": self._kill, "stopped": self._pause, "cut": self._isolate}
             self._table |= {f"{SILENT}{how}": do for how, do in silences.items()}
         if programs is not None:
-            self._table |= {"power cut": self._power_cut, "hung worker": self._hang_worker}
+            self._table |= {
+                "power cut": self._power_cut,
+                "hung worker": self._hang_worker,
+                "dead keepers": self._kill_keepers,
+                "hung keeper": self._hang_keeper,
+            }
 
         self.kinds = [kind for kind in self._table if only in kind]
         if not self.kinds:
@@ -157,10 +162,28 @@ class Nemesis:
         node.worker.send_signal(signal.SIGSTOP)
         return lambda: self._start_worker(node)
 
+    def _kill_keepers(self, node: LocalNode) -> Undo:
+        """That of this node, and about half of the others."""
+        nodes = [node, *(each for each in self._others(node) if self._rng.random() < 0.5)]
+        for each in nodes:
+            each.kill_keeper()
+
+        def undo() -> None:
+            for each in nodes:
+                self._start_worker(each)
+
+        return undo
+
+    def _hang_keeper(self, node: LocalNode) -> Undo:
+        assert node.keeper is not None
+        node.keeper.send_signal(signal.SIGSTOP)
+        return lambda: self._start_worker(node)
+
     def _start_worker(self, node: LocalNode) -> None:
-        """Let a hung worker go on, or replace one that the kernel has killed."""
+        """Let a hung worker or keeper go on, or replace one that was killed."""
         if self._programs is not None and node.worker is not None:
             node.worker.send_signal(signal.SIGCONT)
+            node.keeper.send_signal(signal.SIGCONT)
             self._programs.start_worker(node)
 
     # --- the network ----------------------------------------------------------------------------

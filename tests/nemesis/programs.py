@@ -6,6 +6,7 @@ import contextlib
 import time
 from typing import Final
 
+from muster.entry_points import KEEPER
 from muster.node.commands.local_cluster import WORKER, LocalNode, launch, wait_for
 from muster_protocol.errors import LocalError
 from muster_protocol.programs.records import Program, Task
@@ -23,9 +24,12 @@ class Programs:
         self._ledgers = [Ledger(node.directory / f"app-{node.name}") for node in hosts.nodes]
 
     def start_worker(self, node: LocalNode) -> None:
-        """Start the worker unless it runs, as systemd does. Its wall clock is not stepped."""
+        """Start the keeper and the worker unless they run, as systemd does. Their wall clocks are
+        not stepped."""
+        prefix = self._hosts.network.prefix(self._hosts.number(node))
+        if node.keeper is None or node.keeper.poll() is not None:
+            node.keeper = launch(KEEPER, node.config_path, prefix=prefix)
         if node.worker is None or node.worker.poll() is not None:
-            prefix = self._hosts.network.prefix(self._hosts.number(node))
             node.worker = launch(WORKER, node.config_path, prefix=prefix)
 
     def start(self, failover: str) -> None:

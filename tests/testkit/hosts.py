@@ -119,7 +119,7 @@ class LanHost(Host):
 
     @contextlib.contextmanager
     def frozen(self) -> Iterator[None]:
-        started = self.node.process, self.node.worker, self.node.api
+        started = self.node.process, self.node.worker, self.node.keeper, self.node.api
         processes = [psutil.Process(each.pid) for each in started if each and each.poll() is None]
         try:
             for process in processes:

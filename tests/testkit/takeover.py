@@ -19,6 +19,7 @@ from muster_protocol.errors import LocalError
 from testkit.hosts import LanHost
 from testkit.ledger import Ledger
 from testkit.namespaces import Lan, lan, nodes_on
+from testkit.releases import environment
 from testkit.rolling import all_healthy
 
 ADDRESS: Final = "10.77.0.100"
@@ -119,16 +120,19 @@ class Site:
 
 
 @contextlib.contextmanager
-def site(setting: str) -> Iterator[Site]:
-    """Settled hosts with this `cluster.failover`, which may have `ADDRESS`."""
+def site(setting: str, release: Path | None = None) -> Iterator[Site]:
+    """Settled hosts with this `cluster.failover`, which may have `ADDRESS`. `release`: the
+    packages of an earlier one."""
     settings = {"cluster": {"failover": setting}, "worker": {"addresses": [f"{ADDRESS}/24"]}}
     with (
         tempfile.TemporaryDirectory(prefix="muster-takeover-") as directory,
-        lan(f"takeover-{os.getpid()}", 3) as network,
+        lan(f"{'earlier' if release else 'takeover'}-{os.getpid()}", 3) as network,
         nodes_on(network, Path(directory), settings) as cluster,
     ):
         network.add_other(CLIENT)
         for node in cluster.nodes:
+            if release:
+                node.prefix += ("env", *map("=".join, environment(release).items()))
             node.start_host()
         cluster.wait_for_leader()
         made = Site(cluster, network, setting)

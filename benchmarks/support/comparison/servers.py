@@ -69,7 +69,9 @@ def muster_cluster(
                 client.call("programs.put", name=name, program=_of(release, program), code=code)
             for name in programs:
                 _place(client, name, nodes[1].name)
-        processes = [each for node in nodes for each in (node.process, node.worker) if each]
+        processes = [
+            each for node in nodes for each in (node.process, node.worker, node.keeper) if each
+        ]
         yield Servers([str(node.socket) for node in nodes], [each.pid for each in processes])
         if cluster.wait_for_leader() is not leader:
             raise LocalError("the leader has changed, so the callers have asked a follower")
