@@ -5,6 +5,7 @@ import random
 import pytest
 import trio
 
+from muster.store.replica import SnapshotPolicy
 from muster_protocol.programs.records import Program, Task
 from muster_protocol.store.commands import Done, Put, Renew
 from muster_protocol.store.leases import LEASES
@@ -78,3 +79,17 @@ async def test_a_lock_is_renewed_while_its_host_forwards_large_writes(autojump_c
             for _ in range(3):
                 await trio.sleep(0.5)
                 assert isinstance(await cluster.do(follower, Renew(lease), 2.0), Done)
+
+
+async def test_kept_entries_make_way_for_new_ones_before_a_snapshot(autojump_clock, monkeypatch):
+    policy = SnapshotPolicy(every_bytes=20 * len(VALUE), keep_bytes=10 * len(VALUE))
+    monkeypatch.setattr("muster.store.voter.SNAPSHOTS", policy)
+    async with node_cluster(3) as cluster:
+        await cluster.start()
+        leader = await cluster.founded()
+        voter = leader.components.consistency.voter
+        for number in range(65):
+            await cluster.put(leader, f"k{number % 3}", VALUE)
+            await trio.sleep(0.5)
+            assert min(number, 8) * len(VALUE) < voter.journal.log_bytes <= policy.every_bytes
+        assert voter.compaction.taken == 3

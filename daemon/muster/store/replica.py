@@ -225,7 +225,7 @@ class CapturedState(Protocol):
     """The state at one moment."""
 
     def slices(self) -> Iterable[bytes]:
-        """The encoded state, in pieces."""
+        """The encoded state, in pieces. Call this only once."""
 
 
 LARGE_FACTOR: Final = 4
@@ -242,9 +242,10 @@ class SnapshotPolicy(msgspec.Struct, frozen=True):
     snapshot, `LARGE_FACTOR` times as many may come. What a start replays is then smaller than what
     it loads."""
 
-    every_bytes: int = 64 * 1024 * 1024
+    every_bytes: int = 48 * 1024 * 1024
     """The log is in memory. With the largest values, it reaches this size long before it has
-    `every_entries`."""
+    `every_entries`. It then first drops the entries that it has kept, so all of this size is new
+    when the snapshot begins."""
 
     keep_entries: int = 16_384
     """After a snapshot, the log keeps its last entries for followers that lag. A busy cluster
@@ -344,7 +345,19 @@ class Compaction(Generic[S]):
     def clean_up(self, manifest: Manifest) -> Callable[[], None]:
         """Call this when the log begins after the snapshot. Returns the work that removes older
         files."""
-        keep_entries = self._policy.keep_entries
+        return self._trim(manifest, self._policy.keep_entries)
+
+    def drop_kept(self) -> Callable[[], None] | None:
+        """If the log is too large, drop the entries that it has kept from before the last snapshot.
+        A follower that still lacks them lags by far more than `keep_bytes`. Returns the work that
+        removes their files; None if nothing was dropped."""
+        journal = self._journal
+        manifest = journal.manifest
+        if manifest is None or journal.first_index >= manifest.previous.index:
+            return None
+        return self._trim(manifest, 0) if journal.log_bytes > self._policy.every_bytes else None
+
+    def _trim(self, manifest: Manifest, keep_entries: int) -> Callable[[], None]:
         keep_bytes = self._policy.keep_bytes
         removable = self._journal.trim(manifest, keep_entries=keep_entries, keep_bytes=keep_bytes)
         if self._on_trimmed is not None:

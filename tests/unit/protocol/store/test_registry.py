@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+
 import pytest
 
 from muster_protocol.base.wire.framing import encode
@@ -224,15 +226,30 @@ def test_a_restored_registry_is_the_same_down_to_its_sessions() -> None:
         client.do(Put(f"k{number:04}", b"v%d" % number))
     last = Put("k0000", b"last")
     client.do(last)
+    digest = registry.digest()
     captured = registry.capture()
     client.do(Put("after", b"x"))  # what is captured does not move
     restored = Registry.restore(captured.slices())
     assert restored.revision == 1_201
-    assert restored.digest() == Registry.restore(captured.slices()).digest()
+    assert restored.digest() == digest
     repeated = restored.apply(Command(client.session, 1_201, 0, 1.0, last))
     assert isinstance(repeated, Done)
     assert repeated.repeated
     assert restored.revision == 1_201
+
+
+def test_a_capture_frees_an_overwritten_value_once_it_is_encoded() -> None:
+    registry = Registry()
+    client = Client(registry)
+    value = bytes(VALUE_BYTES_MAX)
+    references = sys.getrefcount(value)
+    client.do(Put("\0a", value))  # the history does not retain such a key
+    client.do(Put("\0b", b"x"))
+    slices = registry.capture().slices()
+    client.do(Put("\0a", b"new"))
+    assert sys.getrefcount(value) > references
+    assert any(b"\0b" in part for part in slices)
+    assert sys.getrefcount(value) == references
 
 
 def test_what_is_captured_is_one_moment_while_writes_go_on_between_its_slices() -> None:
