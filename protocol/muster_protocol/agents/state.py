@@ -151,6 +151,21 @@ def transaction_groups(writes: Iterable[SaveState]) -> Iterator[list[SaveState]]
         yield [*group.values()]
 
 
+SAVES_IN_FLIGHT_BYTES_MAX: Final = 2 * 1024 * 1024
+"""The saves of one host in the store: as much as the leader sends to a follower at a time."""
+
+ENTRY_MEMORY_BYTES: Final = 256
+"""The memory of a changed entry besides its value: its name, and the objects of both."""
+
+
+def memory_bytes(write: SaveState) -> int:
+    """About how much memory a save takes while it waits."""
+    entries = write.entries
+    if not entries:
+        return len(write.value)
+    return len(write.value) + sum(map(len, entries.values())) + ENTRY_MEMORY_BYTES * len(entries)
+
+
 def needs_bulk(write: SaveState) -> bool:
     """Whether this save does not fit an ordinary transaction."""
     if write.ranges or len(write.entries) >= TRANSACTION_MAX:

@@ -13,6 +13,7 @@ from muster.agents.process.large_values import LargeValues
 from muster.agents.process.lifecycle import AgentRun, Ports, actions_grace_s
 from muster.agents.process.open_calls import Respond
 from muster.agents.process.open_streams import OpenStreams
+from muster.agents.process.save_window import SaveWindow
 from muster.agents.process.shard import ShardRun
 from muster.base.net.frames import FrameStream
 from muster.base.world import Clock
@@ -90,6 +91,8 @@ class RunningAgents:
         self._by_name: dict[str, AgentRun | ShardRun] = {}
         self._connection: Line | None = None
         """The connection to the daemon."""
+        self._saves: SaveWindow
+        """That of `_connection`. Over the next one, each agent sends its save again."""
         self._answered_calls: set[int] = set()
         """The numbers of the calls on it whose replies the daemon has sent after their save."""
         self._has_daemon = trio.Event()
@@ -126,6 +129,8 @@ class RunningAgents:
                     await self.ports.streams.wait_until_read(start.agent)
         finally:
             self._stopped_at.pop(start.epoch, None)
+            if self._connection is not None:
+                self._saves.run_ended(start.epoch)
             del self.runs[start.epoch]
             del self._declared[start.epoch]
             if self._by_name[start.agent] is run:
@@ -153,7 +158,11 @@ class RunningAgents:
 
     def send(self, message: link.Message) -> None:
         """Send a message to the daemon. The message gets lost while there is no connection."""
-        if self._connection is not None:
+        if self._connection is None:
+            return
+        if isinstance(message, link.SaveState):
+            self._saves.add(message)
+        else:
             self._connection.sender.add(message)
 
     async def flush(self) -> None:
@@ -190,6 +199,7 @@ class RunningAgents:
                 self.ports.large.connected(nursery)
                 nursery.start_soon(self.ports.streams.expiry.run)
                 self._connection = connection
+                self._saves = SaveWindow(sender.add)
                 self._answered_calls = set()
                 self._has_daemon.set()
                 sender.add(link.Begin(supports_cancel=True))
@@ -270,6 +280,8 @@ class RunningAgents:
         if (run := self.runs.get(message.epoch)) is not None:
             if isinstance(message, link.StateSaved):
                 self._answered_calls.update(message.answered)
+                if self._saves.unanswered:
+                    self._saves.answered(message)
             run.receive(message)
 
     def _number_of(self, caller: Respond) -> int:

@@ -10,10 +10,11 @@ import pytest
 import trio
 import trio.testing
 
-from muster.agents.saving import IN_FLIGHT_BYTES_MAX, StateWriter
+from muster.agents.saving import StateWriter
 from muster.base.world import SystemEntropy
 from muster.runtime.inline import InlineSteps
 from muster_protocol.agents.link import SaveState, StateSaved
+from muster_protocol.agents.state import SAVES_IN_FLIGHT_BYTES_MAX
 from muster_protocol.errors import OutcomeUnknown, UsageError
 from muster_protocol.programs.records import STATES, entries_of
 from muster_protocol.store.commands import Get, Put, check_operation, checked_command
@@ -146,7 +147,7 @@ class SlowStore(Store):
 
 
 LARGE = bytes(190_000)
-ADMITTED = IN_FLIGHT_BYTES_MAX // len(LARGE) + 1
+ADMITTED = SAVES_IN_FLIGHT_BYTES_MAX // len(LARGE) + 1
 
 
 def flood(writer, saved):

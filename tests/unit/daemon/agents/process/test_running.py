@@ -50,6 +50,10 @@ class Counter(muster.Agent):
         self.do(muster.Emit("counter.total.raised", {}))
 
     @muster.action
+    def fill(self) -> None:
+        self.entries["large"] = bytes(100_000)
+
+    @muster.action
     def third(self) -> str:
         return str(decimal.Decimal(1) / 3)
 
@@ -276,3 +280,18 @@ async def test_a_call_behind_slow_actions_is_deferred_if_its_caller_allows(autoj
             answers += link.messages_in(await daemon.frames.receive_all())
         outcomes = [link.OUTCOMES.decode(each.outcome) for each in answers]
         assert [each.progress is not None for each in outcomes] == [False, True, False]
+
+
+async def test_replies_and_small_saves_pass_a_backlog_of_large_saves(autojump_clock):
+    async with running(KeyedCounter) as daemon:
+        sent = []
+        for key in range(30):
+            agent = f"counter/17/{key}"
+            await daemon.exchange(msgspec.structs.replace(daemon.call("fill"), agent=agent))
+            opened = link.AgentOpened(agent, EPOCH, 0, None, supports_entries=True)
+            sent += await daemon.exchange(opened)
+        assert len(sent) == 21
+        passed = await daemon.exchange(daemon.call("third")) + await daemon.exchange(daemon.call())
+        assert [type(each) for each in passed] == [link.CallReply, link.SaveState]
+        later = await daemon.exchange(*(link.StateSaved(save.agent, EPOCH, 0, 9) for save in sent))
+        assert sum(isinstance(each, link.SaveState) for each in later) == 9
