@@ -154,7 +154,7 @@ class Connection:
         self._early: list[Received] = []
         """Messages that have come with the hello, and wait for the login."""
         self._session = ServerSession()
-        self.writes = ClientWrites(service.writes, caller.pid, self._update_polling)
+        self._writes = ClientWrites(service.writes, caller.pid, self._update_polling)
         self._requests: dict[int, trio.CancelScope | requests.PendingRequest] = {}
         self._streams_and_waits: dict[int, _LongRequest] = {}
         """Those of `_requests` that `drain` ends: backups too, which would end by themselves."""
@@ -198,13 +198,13 @@ class Connection:
             if self.is_open:
                 self._dispatch(message)
         unfinished_bytes = self._session.unfinished_bytes
-        if self.is_open and (unfinished_bytes or self.writes.unfinished_bytes):
-            self.writes.received(data, unfinished_bytes)
+        if self.is_open and (unfinished_bytes or self._writes.unfinished_bytes):
+            self._writes.received(data, unfinished_bytes)
         self._update_polling()
 
     def _receive(self) -> bytes:
         """Receive bytes, and the files that come with the hello. The kernel drops all others."""
-        size = self.writes.receive_bytes()
+        size = self._writes.receive_bytes()
         if self._session.client is not None or self._caller.files:
             return self._socket.recv(size)
         data, descriptors, _, _ = socket.recv_fds(self._socket, size, FILES)
@@ -238,10 +238,14 @@ class Connection:
                 self.deadline = self._service.clock.now() + requests.UNREAD_TIMEOUT_S
         self._update_polling()
 
+    def check_writes(self) -> None:
+        """Keep a large write from blocking others. The server calls this once a second."""
+        self._writes.check(self._socket)
+
     def _wants_more(self) -> bool:
         """Whether the server should read more requests of this client."""
         is_full = max(self._session.open_bytes, len(self._unread)) >= requests.CLIENT_BYTES_MAX
-        must_wait = is_full or self.writes.is_waiting
+        must_wait = is_full or self._writes.is_waiting
         return not (must_wait or self._is_draining or self._login_scope or self._is_taken_over)
 
     def _update_polling(self) -> None:
@@ -281,7 +285,7 @@ class Connection:
         self._session.clear()
         self._unread.clear()
         service.budget.record(self, 0)
-        self.writes.close()
+        self._writes.close()
 
     def abort(self, event: str, reason: str) -> None:
         """Close the connection, and log the reason."""
@@ -405,7 +409,7 @@ class Connection:
         method = request.method
         params = requests.params_of(request, self._caller)
         if is_large_write(method, len(request.params)):
-            self.writes.begun(request.id, len(request.params))
+            self._writes.begun(request.id, len(request.params))
         if method in service.turn_handlers:
             ask = requests.PendingRequest(request.id, method, params, self._caller, self)
             self._requests[request.id] = ask
@@ -521,8 +525,8 @@ class Connection:
         self._requests.pop(request_id, None)
         self._streams_and_waits.pop(request_id, None)
         self._session.answered(request_id)
-        if request_id in self.writes.unanswered:
-            self.writes.answered(request_id)
+        if request_id in self._writes.unanswered:
+            self._writes.answered(request_id)
         if isinstance(final, Failure) and final.code is Code.PERMISSION:
             self._service.log_refusal(self._caller, final)
         try:

@@ -169,7 +169,7 @@ class ControlServer:
             if now >= connection.deadline:
                 connection.time_out()
             elif connection.is_open:
-                connection.writes.check()
+                connection.check_writes()
                 connection.check_login()
         for door, listener in tuple(self._listeners.items()):
             self._service.poller.watch(listener.fileno(), reads=True)

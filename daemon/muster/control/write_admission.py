@@ -3,19 +3,30 @@
 The first bytes of a frame show its size and its method. If it is a large write and the window is
 full, the daemon reads no more of that connection until it is its turn. So a waiting write takes
 next to no memory here, and its time for the quorum has not begun. All other requests pass.
+
+An async client of 0.5 or earlier sends the renewals of its lease on the same connections as its
+large writes, and would lose its locks while they wait. So the daemon peeks into the waiting sockets
+once a second. If one has a renewal, the writes before it skip the queue. Such a client has at most
+192 KiB of them on a connection, and renews every two seconds.
 """
 
 from __future__ import annotations
 
+import array
+import fcntl
+import socket
+import termios
 from collections.abc import Callable
 from typing import Final
 
 from muster.base.byte_window import ByteWindow
+from muster.control.requests import CLIENT_BYTES_MAX
 from muster_protocol.control.large_writes import (
     HEAD_BYTES,
     LARGE_BYTES,
     begins_large_write,
     frame_bytes,
+    has_renewal,
 )
 
 IN_FLIGHT_BYTES_MAX: Final = 2 * 1024 * 1024
@@ -43,10 +54,13 @@ class ClientWrites:
         self._reserved_bytes = 0
         """The size of that frame, if it waits for the window or counts in it."""
         self._is_late = False
+        self._skips_queue = False
+        self._peeked_bytes = 0
+        """How much of the socket's data is known to have no renewal, while a write waits."""
 
     def receive_bytes(self) -> int:
         """How much to read next. While the window is full, no read may hold a whole large write."""
-        if not self._window.is_full:
+        if not self._window.is_full or self._skips_queue:
             return RECEIVE_BYTES
         if len(self._head) < HEAD_BYTES:
             return LARGE_BYTES - HEAD_BYTES
@@ -64,8 +78,13 @@ class ClientWrites:
             self._head += data[: HEAD_BYTES - len(self._head)]
         else:
             return
-        if len(self._head) == HEAD_BYTES and begins_large_write(self._head):
+        if (
+            len(self._head) == HEAD_BYTES
+            and begins_large_write(self._head)
+            and not self._skips_queue
+        ):
             self._reserved_bytes = frame_bytes(self._head)
+            self._peeked_bytes = self._reserved_bytes - unfinished_bytes
             self.is_waiting = not self._window.enter(self._pid, self, self._reserved_bytes)
 
     def begun(self, request_id: int, size: int) -> None:
@@ -77,12 +96,29 @@ class ClientWrites:
         """Free the capacity of a write in `unanswered`."""
         self._release(self.unanswered.pop(request_id))
 
-    def check(self) -> None:
+    def check(self, sock: socket.socket) -> None:
         """Call this once a second. A client that is slow or stopped in the middle of a write must
-        not block the others. It may go on sending, but no longer counts until it is done."""
+        not block the others. It may go on sending, but no longer counts until it is done. If a
+        renewal waits in `sock`, the connection's writes skip the queue until the next check."""
         if self._is_late:
             self._end_reservation()
         self._is_late = self._reserved_bytes > 0 and not self.is_waiting
+        self._skips_queue = self.is_waiting and self._blocks_renewal(sock)
+        if self._skips_queue:
+            self._window.withdraw(self._pid, self)
+            self._reserved_bytes = 0
+            self.resume()
+
+    def _blocks_renewal(self, sock: socket.socket) -> bool:
+        unread = array.array("i", [0])
+        try:
+            fcntl.ioctl(sock, termios.FIONREAD, unread)
+            if unread[0] <= self._peeked_bytes:
+                return False
+            self._peeked_bytes = unread[0]
+            return has_renewal(sock.recv(min(unread[0], CLIENT_BYTES_MAX), socket.MSG_PEEK))
+        except OSError:  # the client has gone, so the poller closes the connection
+            return False
 
     def close(self) -> None:
         """Free all capacity, because the connection has ended."""
@@ -94,7 +130,7 @@ class ClientWrites:
             self.answered(request_id)
 
     def resume(self) -> None:
-        """The window has admitted the write that waits."""
+        """Go on reading the write that has waited."""
         self.is_waiting = False
         self._on_admitted()
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from muster_protocol.base.wire.framing import PREFIX_BYTES
+from muster_protocol.base.wire.framing import PREFIX_BYTES, encode
 
 STORE_WRITES: Final = ("kv.put", "kv.transact", "leases.put")
 """Calls of agents are not among them: one may wait for another, so a limit could deadlock them."""
@@ -30,3 +30,9 @@ def begins_large_write(head: bytes) -> bool:
     """Whether a frame with these first `HEAD_BYTES` holds a large write. A part of a message cannot
     be decoded, so this searches for the method's name."""
     return frame_bytes(head) >= LARGE_BYTES and any(name.encode() in head for name in STORE_WRITES)
+
+
+def has_renewal(data: bytes) -> bool:
+    """Whether these bytes of a client's stream seem to hold the renewal of a lease. A value that
+    contains the method's encoded name counts, too."""
+    return encode("leases.renew") in data

@@ -662,6 +662,33 @@ async def test_large_writes_wait_for_their_turn_while_other_requests_pass(
         assert server.connections == 61, "the reads have shared none with a write"
 
 
+@pytest.mark.parametrize("size", [3_000, 40_000])
+async def test_only_a_renewal_lets_the_large_writes_before_it_skip_the_queue(
+    tmp_path: Path, nursery: trio.Nursery, autojump_clock: object, size: int
+) -> None:
+    """An async client of 0.5.0 sends both on one connection."""
+    asks: list[PendingRequest] = []
+    server = Server(tmp_path / "s", {"leases.renew": _done}, turn_handlers={"kv.put": asks.extend})
+    await nursery.start(server.server.run)
+    window = server.server._service.writes
+    window.in_flight_bytes = IN_FLIGHT_BYTES_MAX
+    puts = [Request(number, "kv.put", PUT | {"value": bytes(size)}) for number in (1, 2, 3)]
+    client = await BareClient.connect(server)
+    for admitted in (0, 3):
+        await client.send(*puts)
+        await trio.sleep(3 * CHECK_INTERVAL_S)
+        assert len(asks) == admitted
+        await client.send(Request(4, "leases.renew", {"lease": "1" * 32}))
+        with trio.fail_after(1.5 * CHECK_INTERVAL_S):
+            assert isinstance(await client.next(), Reply)
+        for ask in asks[admitted:]:
+            ask.answer(a_kv_result(a_key(), repeated=False))
+            assert isinstance(await client.next(), Reply)
+        await trio.sleep(2 * CHECK_INTERVAL_S)
+        assert (window.in_flight_bytes, window.waiting) == (IN_FLIGHT_BYTES_MAX, {})
+    await client.stream.aclose()
+
+
 async def test_clients_that_stop_in_the_middle_of_large_writes_block_no_others(
     tmp_path: Path, nursery: trio.Nursery, autojump_clock: object
 ) -> None:
