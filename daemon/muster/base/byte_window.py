@@ -37,9 +37,14 @@ class ByteWindow(Generic[T]):
         return True
 
     def withdraw(self, owner: Hashable, item: T) -> None:
-        """Remove an item that waits."""
-        del self.waiting[owner][item]
-        if not self.waiting[owner]:
+        """Remove an item that waits, and move its owner's newest one to the front. If items time
+        out here, the oldest ones are about to as well, so admitting only those would finish none in
+        time (adaptive LIFO)."""
+        items = self.waiting[owner]
+        del items[item]
+        if items:
+            items.move_to_end(next(reversed(items)), last=False)
+        else:
             del self.waiting[owner]
 
     def admit(self) -> list[T]:

@@ -28,12 +28,11 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 import trio
 
-from muster.base.byte_window import ByteWindow
 from muster.base.notices import RateLimitedNotices
 from muster.control import requests
 from muster.control.logins import Credentials, Door, Login, Logins, groups_of
 from muster.control.scheduler import Poller, RequestScheduler
-from muster.control.write_admission import IN_FLIGHT_BYTES_MAX, ClientWrites
+from muster.control.write_admission import IN_FLIGHT_BYTES_MAX, ClientWrites, WriteWindow
 from muster_protocol.access.rights import NO_RIGHTS
 from muster_protocol.access.tokens import without_tokens
 from muster_protocol.control.connection import (
@@ -83,7 +82,7 @@ class Service:
     scheduler: RequestScheduler = field(default_factory=RequestScheduler)
     connections: dict[Connection, None] = field(default_factory=dict)
     budget: requests.ByteBudget[Connection] = field(init=False)
-    writes: ByteWindow[ClientWrites] = field(init=False)
+    writes: WriteWindow = field(init=False)
     asks: dict[requests.TurnHandler, list[requests.PendingRequest]] = field(default_factory=dict)
     """Requests that were read in this turn. The server hands them over at its end."""
     unwritten: dict[Connection, None] = field(default_factory=dict)
@@ -91,7 +90,7 @@ class Service:
     has_unwritten: trio.Event = field(default_factory=trio.Event)
 
     def __post_init__(self) -> None:
-        self.writes = ByteWindow(IN_FLIGHT_BYTES_MAX)
+        self.writes = WriteWindow(IN_FLIGHT_BYTES_MAX)
         held_mib = requests.HELD_BYTES_MAX // 1024**2
         reason = (
             f"all clients together had {held_mib} MiB of unread replies and unfinished requests, "
@@ -396,6 +395,7 @@ class Connection:
             self._greet(message)
         else:
             assert isinstance(message, Cancel)
+            self._writes.abandon(message.id)
             request = self._requests.get(message.id)
             if isinstance(request, requests.PendingRequest):
                 self._answered(request.id, End(request.id))
@@ -446,6 +446,7 @@ class Connection:
 
     def answer(self, ask: requests.PendingRequest, outcome: requests.Outcome) -> None:
         if self._requests.get(ask.id) is not ask:
+            self._service.writes.end_abandoned(self._writes, ask.id)
             return
         if isinstance(outcome, Result):
             self._answered(ask.id, Reply(ask.id, self._visible(outcome)))

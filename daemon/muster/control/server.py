@@ -165,6 +165,7 @@ class ControlServer:
         """Check the deadlines, the logins and the sockets' files. Runs once in
         `CHECK_INTERVAL_S`."""
         now = self._clock.now()
+        self._service.writes.check()
         for connection in tuple(self._service.connections):
             if now >= connection.deadline:
                 connection.time_out()

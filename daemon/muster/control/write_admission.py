@@ -35,12 +35,45 @@ IN_FLIGHT_BYTES_MAX: Final = 2 * 1024 * 1024
 RECEIVE_BYTES: Final = 64 * 1024
 
 
+class WriteWindow(ByteWindow["ClientWrites"]):
+    """The large writes of all connections.
+
+    A write stays in the store's queues when its client gives up, so it goes on counting. Otherwise
+    each timeout would admit another write, however slow the store is. A cancelled task never learns
+    its outcome, so the second `check` frees the capacity at the latest."""
+
+    def __init__(self, bytes_max: int) -> None:
+        super().__init__(bytes_max)
+        self._abandoned: dict[tuple[ClientWrites, int], int] = {}
+        """The sizes of such writes, by connection and id."""
+        self._overdue: tuple[tuple[ClientWrites, int], ...] = ()
+
+    def release(self, size: int) -> None:
+        """Free capacity, and resume the connections that get it."""
+        self.in_flight_bytes -= size
+        for client in self.admit():
+            client.resume()
+
+    def abandon(self, client: ClientWrites, request_id: int, size: int) -> None:
+        """Go on counting a write for which its client no longer waits."""
+        key = client, request_id  # a client may use an id again
+        self._abandoned[key] = self._abandoned.get(key, 0) + size
+
+    def end_abandoned(self, client: ClientWrites, request_id: int) -> None:
+        """Free the capacity of an abandoned request, if it has any."""
+        self.release(self._abandoned.pop((client, request_id), 0))
+
+    def check(self) -> None:
+        """Free the writes that were abandoned before the last check. Call this once a second."""
+        for client, request_id in self._overdue:
+            self.end_abandoned(client, request_id)
+        self._overdue = tuple(self._abandoned)
+
+
 class ClientWrites:
     """The large writes of one connection."""
 
-    def __init__(
-        self, window: ByteWindow[ClientWrites], pid: int, on_admitted: Callable[[], None]
-    ) -> None:
+    def __init__(self, window: WriteWindow, pid: int, on_admitted: Callable[[], None]) -> None:
         self._window = window
         self._pid = pid
         self._on_admitted = on_admitted
@@ -94,7 +127,12 @@ class ClientWrites:
 
     def answered(self, request_id: int) -> None:
         """Free the capacity of a write in `unanswered`."""
-        self._release(self.unanswered.pop(request_id))
+        self._window.release(self.unanswered.pop(request_id))
+
+    def abandon(self, request_id: int) -> None:
+        """The client waits no longer for this request, which may be a large write."""
+        if request_id in self.unanswered:
+            self._window.abandon(self, request_id, self.unanswered.pop(request_id))
 
     def check(self, sock: socket.socket) -> None:
         """Call this once a second. A client that is slow or stopped in the middle of a write must
@@ -121,13 +159,13 @@ class ClientWrites:
             return False
 
     def close(self) -> None:
-        """Free all capacity, because the connection has ended."""
+        """Abandon all writes, because the connection has ended."""
         if self.is_waiting:
             self._window.withdraw(self._pid, self)
         else:
             self._end_reservation()
         for request_id in tuple(self.unanswered):
-            self.answered(request_id)
+            self.abandon(request_id)
 
     def resume(self) -> None:
         """Go on reading the write that has waited."""
@@ -137,9 +175,4 @@ class ClientWrites:
     def _end_reservation(self) -> None:
         size, self._reserved_bytes = self._reserved_bytes, 0
         self._is_late = False
-        self._release(size)
-
-    def _release(self, size: int) -> None:
-        self._window.in_flight_bytes -= size
-        for client in self._window.admit():
-            client.resume()
+        self._window.release(size)

@@ -689,6 +689,27 @@ async def test_only_a_renewal_lets_the_large_writes_before_it_skip_the_queue(
     await client.stream.aclose()
 
 
+@pytest.mark.parametrize("how", ["closes", "cancels"])
+async def test_a_large_write_counts_on_after_its_client_has_given_up(
+    tmp_path: Path, nursery: trio.Nursery, autojump_clock: object, how: str
+) -> None:
+    asks: list[PendingRequest] = []
+    server = Server(tmp_path / "s", {}, turn_handlers={"kv.put": asks.extend})
+    await nursery.start(server.server.run)
+    window = server.server._service.writes
+    client = await BareClient.connect(server)
+    await client.send(*(Request(n, "kv.put", PUT | {"value": bytes(10_000)}) for n in (1, 2)))
+    await trio.sleep(0.1)
+    await (client.stream.aclose() if how == "closes" else client.send(Cancel(1), Cancel(2)))
+    await trio.sleep(0.1)
+    assert window.in_flight_bytes // 10_000 == 2
+    asks[0].answer(a_kv_result(a_key(), repeated=False))
+    assert window.in_flight_bytes // 10_000 == 1
+    await trio.sleep(2 * CHECK_INTERVAL_S)
+    assert window.in_flight_bytes == 0
+    await client.stream.aclose()
+
+
 async def test_clients_that_stop_in_the_middle_of_large_writes_block_no_others(
     tmp_path: Path, nursery: trio.Nursery, autojump_clock: object
 ) -> None:

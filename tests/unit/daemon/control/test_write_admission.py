@@ -4,8 +4,7 @@ import random
 
 import pytest
 
-from muster.base.byte_window import ByteWindow
-from muster.control.write_admission import RECEIVE_BYTES, ClientWrites
+from muster.control.write_admission import RECEIVE_BYTES, ClientWrites, WriteWindow
 from muster_protocol.control import connection as c
 from muster_protocol.control.large_writes import STORE_WRITES, is_large_write
 
@@ -36,9 +35,9 @@ class Client:
 @pytest.mark.parametrize("seed", range(10))
 def test_the_window_is_kept_and_every_client_gets_its_turn(seed):
     rng = random.Random(seed)
-    window = ByteWindow(WINDOW_BYTES)
+    window = WriteWindow(WINDOW_BYTES)
     clients = [Client(window, rng) for _ in range(20)]
-    while True:
+    for _ in range(100_000):
         readable = [each for each in clients if each.unread and not each.writes.is_waiting]
         unanswered = [(each, number) for each in clients for number in each.writes.unanswered]
         if rng.random() < 0.005:
@@ -47,9 +46,28 @@ def test_the_window_is_kept_and_every_client_gets_its_turn(seed):
             rng.choice(readable).read(rng.choice((3, 20, 5_000, RECEIVE_BYTES)))
         elif unanswered:
             client, number = rng.choice(unanswered)
-            client.writes.answered(number)
+            rng.choice((client.writes.answered, client.writes.abandon))(number)
+        elif window.in_flight_bytes:
+            window.check()
+            window.check()
+            assert not window.in_flight_bytes or any(each.unread for each in clients)
         else:
             break
         assert window.in_flight_bytes <= WINDOW_BYTES + max(SIZES) + 100
     assert not any(each.unread for each in clients)
     assert (window.in_flight_bytes, window.waiting) == (0, {})
+
+
+def test_some_writes_finish_in_time_although_most_time_out():
+    """Three writes come in each step, and one is admitted. Each waits for ten steps at most."""
+    window = WriteWindow(1)
+    window.in_flight_bytes = 1
+    waits = []
+    for step in range(100):
+        for number in range(3):
+            window.enter("pid", (step, number), 1)
+        for item in [item for item in window.waiting["pid"] if item[0] == step - 10]:
+            window.withdraw("pid", item)
+        window.in_flight_bytes = 0
+        waits += [step - came for came, _ in window.admit()]
+    assert sum(wait < 5 for wait in waits) > 80
