@@ -203,5 +203,5 @@ def test_the_healthcheck_of_an_oci_image_fails_a_deployment(site, monkeypatch):
     settings = {"Healthcheck": {"Test": ["CMD-SHELL", "exit 7"]}}
     monkeypatch.setattr(site.registry, "image_settings", settings)
     site.registry.push("ill:1", release=23)
-    options = "--health=image", "--healthy-within=10s"
+    options = "--health=image", "--healthy-within=30s"
     assert "exit code 7" in site.deploy(f"{site.registry.name}/ill:1", *options, code=1)

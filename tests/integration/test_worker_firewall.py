@@ -24,12 +24,14 @@ from muster.base.logs import make_logger
 from muster.base.netfilter.ruleset import generation
 from muster.base.world import TrioClock
 from muster.health.doctor.firewall import check_firewall
+from muster.node.commands.local_cluster import wait_for
 from muster.worker.firewall_rules import Attachment, Bridge
 from muster.worker.firewall_tables import remove_all
 from muster.worker.host.firewall import Firewall
 from muster_protocol.programs.exchange import Phase, RunInstance
 from muster_protocol.programs.host_ports import parsed
 from muster_protocol.programs.records import Container
+from testkit.daemons import IN_TIME_S
 from testkit.namespaces import can_make_namespaces, in_network
 
 pytestmark = [
@@ -49,6 +51,7 @@ BRIDGE = Bridge(
 )
 SITE = Attachment([BRIDGE], [ROUTED], parsed([f"{PUBLISHED}:80"]))
 SECTION = WorkerSection(images=("*",))
+DROPPED_AFTER_S = 0.3
 
 WIRING = """
 ip link set lo up
@@ -84,7 +87,7 @@ def reaches(monkeypatch):
     def network(pid):
         return in_network(Path(f"/proc/{pid}/ns/net"))
 
-    def connect(source, port, address=HOST, timeout_s=0.3):
+    def connect(source, port, address=HOST, timeout_s=IN_TIME_S):
         with network(lan), contextlib.suppress(OSError):
             socket.create_connection((address, port), timeout_s, (source, 0)).close()
             return True
@@ -102,8 +105,8 @@ def reaches(monkeypatch):
             stack.enter_context(
                 socket.create_server(("", 80), family=socket.AF_INET6, dualstack_ipv6=True)
             )
-        assert connect(OUTSIDER, 80, "10.88.0.2", timeout_s=10)
-        assert connect("fd00::9", ROUTED, "fd00::1", timeout_s=10)
+        assert connect(OUTSIDER, 80, "10.88.0.2")
+        assert connect("fd00::9", ROUTED, "fd00::1")
         yield connect
 
 
@@ -126,14 +129,14 @@ async def test_only_members_and_added_sources_reach_a_routed_port(
         assert reaches(MEMBER, ROUTED)
         assert reaches("fd00::2", ROUTED, "fd00::1")
         assert reaches(OUTSIDER, PUBLISHED)
-        assert not reaches(OUTSIDER, ROUTED)
-        assert not reaches("fd00::9", ROUTED, "fd00::1")
-        assert not reaches(OUTSIDER, 80, "10.88.0.2")
+        assert not reaches(OUTSIDER, ROUTED, timeout_s=DROPPED_AFTER_S)
+        assert not reaches("fd00::9", ROUTED, "fd00::1", timeout_s=DROPPED_AFTER_S)
+        assert not reaches(OUTSIDER, 80, "10.88.0.2", timeout_s=DROPPED_AFTER_S)
 
         sh("nft flush chain ip muster prerouting" if tool == "nft" else "iptables -t mangle -F")
         assert reaches(OUTSIDER, ROUTED)
         await firewall.repair(at_once=True)
-        assert not reaches(OUTSIDER, ROUTED)
+        assert not reaches(OUTSIDER, ROUTED, timeout_s=DROPPED_AFTER_S)
         repaired = generation()
         await firewall.repair(at_once=True)
         assert generation() == repaired is not None
@@ -143,7 +146,7 @@ async def test_only_members_and_added_sources_reach_a_routed_port(
         assert reaches(OUTSIDER, ROUTED)
         sh("iptables -t nat -F")
         with socket.create_server((HOST, ROUTED)):  # as Podman holds the port
-            assert not reaches(MEMBER, ROUTED)
+            assert not reaches(MEMBER, ROUTED, timeout_s=DROPPED_AFTER_S)
 
 
 async def test_declared_ports_pass_a_policy_but_no_rule_of_the_host(reaches):
@@ -154,12 +157,14 @@ async def test_declared_ports_pass_a_policy_but_no_rule_of_the_host(reaches):
         for setting, ports in (("none", []), ("routed", [ROUTED]), ("all", [ROUTED, PUBLISHED])):
             firewall.apply_settings(replace(SECTION, open_ports=setting))
             await firewall.update()
-            assert [x for x in (ROUTED, PUBLISHED, UNDECLARED) if reaches(MEMBER, x)] == ports
+            for port in (ROUTED, PUBLISHED, UNDECLARED):
+                timeout_s = IN_TIME_S if port in ports else DROPPED_AFTER_S
+                assert reaches(MEMBER, port, timeout_s=timeout_s) == (port in ports)
         own = f"-A FORWARD -s {OUTSIDER}/32 -j DROP"
         sh(f"iptables {own}")
         await firewall.repair(at_once=True)
         assert reaches(MEMBER, PUBLISHED)
-        assert not reaches(OUTSIDER, PUBLISHED)
+        assert not reaches(OUTSIDER, PUBLISHED, timeout_s=DROPPED_AFTER_S)
     remove_all()
     assert sh("iptables -S FORWARD").splitlines() == ["-P FORWARD DROP", own]
     assert "muster" not in sh("nft list ruleset").lower()
@@ -204,7 +209,7 @@ def test_the_doctor_warns_only_of_chains_that_drop_and_its_rules_help(reaches):
             load_forward_chain([fix.partition(": ")[2], *rules], inner, policy)
             assert check_firewall(SECTION, [MEMBER], uid=0).verdict == "OK"
         if fix or conditions is KNOWN:
-            assert reaches(MEMBER, ROUTED, timeout_s=5), (rules, inner, policy)
+            assert reaches(MEMBER, ROUTED), (rules, inner, policy)
     assert 5 < warnings < 35
 
 
@@ -221,7 +226,10 @@ def test_a_routed_container_runs_once_it_is_forwarded_and_survives_a_flush(host)
 
     for _ in range(2):
         subprocess.run([*host.inside, "nft", "flush ruleset"], check=True)
-        assert any(leader.until(bool) and answers() for _ in range(20)), host.worker.log.read_text()
+        try:
+            wait_for(lambda: leader.until(bool) and answers(), IN_TIME_S, "it does not answer")
+        finally:
+            print(host.worker.log.read_text())
         assert "table ip muster" in host.run("nft", "list tables")
 
 
@@ -231,6 +239,6 @@ async def test_a_table_that_iptables_cannot_parse_keeps_no_container_from_starti
     firewall = new_firewall()
     firewall.admit([MEMBER])
     async with firewall.attaching(SITE):
-        assert reaches(MEMBER, ROUTED, timeout_s=10)
-        assert not reaches(OUTSIDER, ROUTED)
+        assert reaches(MEMBER, ROUTED)
+        assert not reaches(OUTSIDER, ROUTED, timeout_s=DROPPED_AFTER_S)
         assert "DNAT" in (await firewall.repair()).iptables[4]["nat"]

@@ -3,7 +3,7 @@
 Without them, a container reaches no other host, and connections to its ports hang: Podman holds
 each port with a socket on which nobody accepts. `podman network reload` writes the rules again, but
 interrupts the container's network for a moment. So it is repeated only for rules that this worker
-has seen before. Podman may be set up to write other rules, or none.
+has seen before, or after a further flush. Podman may be set up to write other rules, or none.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from __future__ import annotations
 import contextlib
 import ipaddress
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
@@ -48,9 +48,25 @@ class _Watched(msgspec.Struct):
     """The last one in which it needed no repair."""
     seen: set[str] = set()
     tried: set[str] = set()
-    """The rules that were there once, and those for which Podman was asked."""
+    """The rules that were there once, and those for which a reload has reported success."""
+    repairs: int = 0
+    """`Firewall.repairs` before that reload. After a further flush, `tried` proves nothing."""
     attempts: int = 0
     retry_at: float = 0.0
+
+    def compare(self, ruleset: Ruleset, repairs: int) -> list[str]:
+        """Note which rules are there. Returns the missing ones that a reload may restore."""
+        if repairs != self.repairs:
+            self.repairs = repairs
+            self.tried.clear()
+        found = dict(expected_rules(self.attachment, ruleset))
+        self.seen.update(rule for rule, is_there in found.items() if is_there)
+        in_vain = self.tried - self.seen
+        missing = [rule for rule, is_there in found.items() if not is_there and rule not in in_vain]
+        if not missing:
+            self.ruleset = ruleset
+            self.attempts = 0
+        return missing
 
 
 class PodmanRules:
@@ -94,35 +110,27 @@ class PodmanRules:
         ruleset = await self._firewall.repair(at_once=not watched.seen)
         if ruleset is None:
             return
-        found = dict(expected_rules(watched.attachment, ruleset))
-        watched.seen.update(rule for rule, is_there in found.items() if is_there)
-        in_vain = watched.tried - watched.seen
-        missing = [rule for rule, is_there in found.items() if not is_there and rule not in in_vain]
-        if not missing:
-            watched.ruleset = ruleset
-            watched.attempts = 0
-        elif _is_running(watched.instance):
-            self._logger.warning("firewall.podman-rules-lost", container=name, rule=missing[0])
-            repairs = self._firewall.repairs
-            has_succeeded = await self._reload(name, watched.attachment.routed)
-            if self._firewall.repairs == repairs:  # else another flush may have undone it
-                watched.tried.update(missing)
-                if has_succeeded and watched.attempts >= RELOADS_MAX:
-                    watched.seen.difference_update(missing)
-            watched.retry_at = self._clock.now() + RELOAD_BACKOFF.delay_s(watched.attempts)
-            watched.attempts += 1
-
-    async def _reload(self, name: str, routed: Sequence[int]) -> bool:
+        missing = watched.compare(ruleset, self._firewall.repairs)
+        if not missing or not _is_running(watched.instance):
+            return
+        self._logger.warning("firewall.podman-rules-lost", container=name, rule=missing[0])
         code, output = await self._podman.ask("network", "reload", name, timeout_s=RELOAD_TIMEOUT_S)
         if code:
             self._logger.error("firewall.not-restored", container=name, why=last_line(code, output))
-        await self._firewall.repair(at_once=True)
+        else:
+            watched.tried.update(missing)
+            if watched.attempts >= RELOADS_MAX:
+                watched.seen.difference_update(missing)
+        watched.retry_at = self._clock.now() + RELOAD_BACKOFF.delay_s(watched.attempts)
+        watched.attempts += 1
+        # By the next poll, another flush may have deleted what Podman has just written.
+        if ruleset := await self._firewall.repair(at_once=True):
+            watched.compare(ruleset, self._firewall.repairs)
         try:
-            for port in routed:
+            for port in watched.attachment.routed:
                 await trio.to_thread.run_sync(_reset_unaccepted, port)
         except LocalError as error:
             self._logger.warning("firewall.connections-hang", container=name, why=str(error))
-        return code == 0
 
 
 def expected_rules(attachment: Attachment, ruleset: Ruleset) -> Iterator[tuple[str, bool]]:

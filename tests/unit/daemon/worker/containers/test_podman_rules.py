@@ -13,6 +13,7 @@ from muster.base.world import TrioClock
 from muster.worker.containers.attachments import Attachments
 from muster.worker.containers.podman_rules import RELOADS_MAX, PodmanRules
 from muster.worker.firewall_rules import Attachment, Bridge
+from muster.worker.host.firewall import POLL_INTERVAL_S
 from muster_protocol.programs.host_ports import parsed
 from muster_protocol.programs.records import Container, Task
 
@@ -29,6 +30,13 @@ def rules(nat="", **nft):
     return Ruleset(nft, {4: {"nat": nat}})
 
 
+@pytest.fixture
+def instance(tmp_path):
+    (tmp_path / "libpod-payload-1").mkdir()
+    (tmp_path / "libpod-payload-1/cgroup.events").write_text("populated 1\n")
+    return SimpleNamespace(running=SimpleNamespace(source=tmp_path), stopping=trio.Event())
+
+
 @pytest.mark.parametrize(
     ("written", "left", "reloads"),
     [
@@ -42,11 +50,8 @@ def rules(nat="", **nft):
     ],
 )
 async def test_each_loss_of_its_rules_reloads_a_container_once(
-    tmp_path, autojump_clock, written, left, reloads
+    instance, autojump_clock, written, left, reloads
 ):
-    (tmp_path / "libpod-payload-1").mkdir()
-    (tmp_path / "libpod-payload-1/cgroup.events").write_text("populated 1\n")
-    instance = SimpleNamespace(running=SimpleNamespace(source=tmp_path), stopping=trio.Event())
     present = written
     commands = []
 
@@ -69,10 +74,7 @@ async def test_each_loss_of_its_rules_reloads_a_container_once(
     assert commands == [("network", "reload", "web")] * reloads
 
 
-async def test_reloads_end_if_the_rules_can_no_longer_be_listed(tmp_path, autojump_clock):
-    (tmp_path / "libpod-payload-1").mkdir()
-    (tmp_path / "libpod-payload-1/cgroup.events").write_text("populated 1\n")
-    instance = SimpleNamespace(running=SimpleNamespace(source=tmp_path), stopping=trio.Event())
+async def test_reloads_end_if_the_rules_can_no_longer_be_listed(instance, autojump_clock):
     host = Mock(ask=AsyncMock(return_value=(0, "")), repair=AsyncMock(), repairs=0)
     watcher = PodmanRules(host, host, clock=TrioClock(), logger=host)
     with watcher.watching("web", instance, SITE):
@@ -81,6 +83,32 @@ async def test_reloads_end_if_the_rules_can_no_longer_be_listed(tmp_path, autoju
             with trio.move_on_after(for_s):
                 await watcher.run()
     assert host.ask.await_count == RELOADS_MAX + 1
+
+
+@pytest.mark.parametrize("mishap", ["flush in reload", "flush in listing", "flush after", "error"])
+async def test_rules_that_were_never_seen_come_back_after_a_second_mishap(
+    instance, autojump_clock, mishap
+):
+    host = Mock(repair=AsyncMock(return_value=rules()), repairs=0)
+
+    async def reload(*_argv, timeout_s):
+        is_first = host.ask.await_count == 1
+        if not is_first or mishap == "flush after":
+            host.repair.return_value = rules(MASQUERADE + DNAT)
+        host.repairs += is_first and mishap == "flush in reload"
+        return int(is_first and mishap == "error"), ""
+
+    host.ask = AsyncMock(side_effect=reload)
+    watcher = PodmanRules(host, host, clock=TrioClock(), logger=host)
+    with watcher.watching("web", instance, SITE):
+        with trio.move_on_after(1.5 * POLL_INTERVAL_S):
+            await watcher.run()
+        assert host.ask.await_count == 1
+        host.repair.return_value = rules()
+        host.repairs += mishap == "flush in listing"  # muster's own table had been listed before it
+        with trio.move_on_after(5):
+            await watcher.run()
+    assert host.ask.await_count == 2
 
 
 @pytest.mark.parametrize(("has_ingress", "reason"), [(False, "it drops: open it"), (True, "")])
