@@ -4,6 +4,10 @@ Without them, a container reaches no other host, and connections to its ports ha
 each port with a socket on which nobody accepts. `podman network reload` writes the rules again, but
 interrupts the container's network for a moment. So it is repeated only for rules that this worker
 has seen before, or after a further flush. Podman may be set up to write other rules, or none.
+
+One command reloads all containers that have lost their ports. Several at once would be no faster,
+because Podman sets up one network at a time. The other rules belong to a subnet, so one reload
+restores them for all its containers.
 """
 
 from __future__ import annotations
@@ -11,7 +15,7 @@ from __future__ import annotations
 import contextlib
 import ipaddress
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
@@ -51,22 +55,34 @@ class _Watched(msgspec.Struct):
     """The rules that were there once, and those for which a reload has reported success."""
     repairs: int = 0
     """`Firewall.repairs` before that reload. After a further flush, `tried` proves nothing."""
+    missing: list[str] = []
+    """The rules that a reload may restore."""
     attempts: int = 0
     retry_at: float = 0.0
 
-    def compare(self, ruleset: Ruleset, repairs: int) -> list[str]:
-        """Note which rules are there. Returns the missing ones that a reload may restore."""
+    def compare(self, ruleset: Ruleset, repairs: int) -> None:
+        """Note which rules are there, and which are missing."""
         if repairs != self.repairs:
             self.repairs = repairs
             self.tried.clear()
         found = dict(expected_rules(self.attachment, ruleset))
         self.seen.update(rule for rule, is_there in found.items() if is_there)
         in_vain = self.tried - self.seen
-        missing = [rule for rule, is_there in found.items() if not is_there and rule not in in_vain]
-        if not missing:
+        self.missing = [rule for rule in found if not found[rule] and rule not in in_vain]
+        if not self.missing:
             self.ruleset = ruleset
             self.attempts = 0
-        return missing
+
+    def lacks_port(self, ruleset: Ruleset) -> bool:
+        return not all(is_there for _, is_there in _port_rules(self.attachment, ruleset))
+
+    def note_reload(self, *, has_succeeded: bool, now: float) -> None:
+        if has_succeeded:
+            self.tried.update(self.missing)
+            if self.attempts >= RELOADS_MAX:
+                self.seen.difference_update(self.missing)
+        self.retry_at = now + RELOAD_BACKOFF.delay_s(self.attempts)
+        self.attempts += 1
 
 
 class PodmanRules:
@@ -100,48 +116,76 @@ class PodmanRules:
                 await self._added.wait()
             await self._clock.sleep(POLL_INTERVAL_S)
             ruleset = await self._firewall.repair()
-            due = [item for item in self._watched.items() if item[1].ruleset is not ruleset]
-            for name, watched in sorted(due, key=lambda item: not item[1].attachment.ports):
-                if self._clock.now() >= watched.retry_at and _is_running(watched.instance):
-                    await self._check(name, watched)
+            due = {name: x for name, x in self._watched.items() if x.ruleset is not ruleset}
+            # A retry goes alone, so that one container's error does not concern the others.
+            cut_off = {
+                name: each
+                for name, each in due.items()
+                if ruleset and not each.attempts and each.lacks_port(ruleset)
+            }
+            await self._check(cut_off)
+            for name, watched in sorted(due.items(), key=lambda item: not item[1].attachment.ports):
+                await self._check({name: watched})
 
-    async def _check(self, name: str, watched: _Watched) -> None:
+    async def _check(self, containers: Mapping[str, _Watched]) -> None:
+        now = self._clock.now()
+        due = {
+            name: each
+            for name, each in containers.items()
+            if now >= each.retry_at and _is_running(each.instance)
+        }
+        if not due:
+            return
         # Without muster's own rules, Podman's would open the routed ports to everybody.
-        ruleset = await self._firewall.repair(at_once=not watched.seen)
+        ruleset = await self._firewall.repair(at_once=not all(x.seen for x in due.values()))
         if ruleset is None:
             return
-        missing = watched.compare(ruleset, self._firewall.repairs)
-        if not missing or not _is_running(watched.instance):
-            return
-        self._logger.warning("firewall.podman-rules-lost", container=name, rule=missing[0])
-        code, output = await self._podman.ask("network", "reload", name, timeout_s=RELOAD_TIMEOUT_S)
+        lost = {}
+        for name, each in due.items():
+            each.compare(ruleset, self._firewall.repairs)
+            if each.missing and _is_running(each.instance):
+                rule = each.missing[0]
+                self._logger.warning("firewall.podman-rules-lost", container=name, rule=rule)
+                lost[name] = each
+        if lost:
+            await self._reload(lost)
+
+    async def _reload(self, containers: Mapping[str, _Watched]) -> None:
+        names = ", ".join(containers)
+        timeout_s = RELOAD_TIMEOUT_S * len(containers)
+        code, output = await self._podman.ask("network", "reload", *containers, timeout_s=timeout_s)
         if code:
-            self._logger.error("firewall.not-restored", container=name, why=last_line(code, output))
-        else:
-            watched.tried.update(missing)
-            if watched.attempts >= RELOADS_MAX:
-                watched.seen.difference_update(missing)
-        watched.retry_at = self._clock.now() + RELOAD_BACKOFF.delay_s(watched.attempts)
-        watched.attempts += 1
+            reason = last_line(code, output)
+            self._logger.error("firewall.not-restored", container=names, why=reason)
         # By the next poll, another flush may have deleted what Podman has just written.
-        if ruleset := await self._firewall.repair(at_once=True):
-            watched.compare(ruleset, self._firewall.repairs)
+        ruleset = await self._firewall.repair(at_once=True)
+        for each in containers.values():
+            each.note_reload(has_succeeded=not code, now=self._clock.now())
+            if ruleset is not None:
+                each.compare(ruleset, self._firewall.repairs)
         try:
-            for port in watched.attachment.routed:
+            for port in (port for each in containers.values() for port in each.attachment.routed):
                 await trio.to_thread.run_sync(_reset_unaccepted, port)
         except LocalError as error:
-            self._logger.warning("firewall.connections-hang", container=name, why=str(error))
+            self._logger.warning("firewall.connections-hang", container=names, why=str(error))
 
 
-def expected_rules(attachment: Attachment, ruleset: Ruleset) -> Iterator[tuple[str, bool]]:
-    """A description of each IPv4 rule that Podman writes for a container, and whether it exists."""
-    nat = ruleset.iptables[4].get("nat", "") + ruleset.nft.get("inet netavark", "")
-    forwarded = re.findall(FORWARDED_PORTS, nat)
+def _nat_rules(ruleset: Ruleset) -> str:
+    return ruleset.iptables[4].get("nat", "") + ruleset.nft.get("inet netavark", "")
+
+
+def _port_rules(attachment: Attachment, ruleset: Ruleset) -> Iterator[tuple[str, bool]]:
+    forwarded = re.findall(FORWARDED_PORTS, _nat_rules(ruleset))
     for protocol, port in attachment.ports:
         ranges = ((first, last or first) for kind, first, last in forwarded if kind == protocol)
         is_there = any(int(first) <= port <= int(last) for first, last in ranges)
         yield f"forwarding of {port}/{protocol}", is_there
-    tables = {"masquerading": nat}
+
+
+def expected_rules(attachment: Attachment, ruleset: Ruleset) -> Iterator[tuple[str, bool]]:
+    """A description of each IPv4 rule that Podman writes for a container, and whether it exists."""
+    yield from _port_rules(attachment, ruleset)
+    tables = {"masquerading": _nat_rules(ruleset)}
     if "inet firewalld" in ruleset.nft:
         tables["firewalld's zone"] = ruleset.nft["inet firewalld"]
     for purpose, text in tables.items():

@@ -1,5 +1,6 @@
 """When the worker lets Podman write its rules again, and when the rules refuse a container."""
 
+import contextlib
 from ipaddress import ip_network
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
@@ -109,6 +110,30 @@ async def test_rules_that_were_never_seen_come_back_after_a_second_mishap(
         with trio.move_on_after(5):
             await watcher.run()
     assert host.ask.await_count == 2
+
+
+@pytest.mark.parametrize(
+    ("left", "errors", "expected"),
+    [("", 0, ["a b"]), ("", 1, ["a b", "a"]), (DNAT, 0, ["a"])],
+)
+async def test_containers_without_their_ports_share_a_reload_and_retry_alone(
+    instance, autojump_clock, left, errors, expected
+):
+    host = Mock(repair=AsyncMock(return_value=rules(left)), repairs=0)
+
+    async def reload(*_argv, timeout_s):
+        fails = host.ask.await_count <= errors
+        host.repair.return_value = rules(MASQUERADE if fails else MASQUERADE + DNAT)
+        return int(fails), ""
+
+    host.ask = AsyncMock(side_effect=reload)
+    watcher = PodmanRules(host, host, clock=TrioClock(), logger=host)
+    with contextlib.ExitStack() as stack, trio.move_on_after(5):
+        for name, ports in (("db", []), ("a", ["8080:80"]), ("b", ["8081:80"])):
+            attachment = Attachment([BRIDGE], published=parsed(ports))
+            stack.enter_context(watcher.watching(name, instance, attachment))
+        await watcher.run()
+    assert [" ".join(call.args[2:]) for call in host.ask.await_args_list] == expected
 
 
 @pytest.mark.parametrize(("has_ingress", "reason"), [(False, "it drops: open it"), (True, "")])
