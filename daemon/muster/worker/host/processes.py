@@ -8,8 +8,9 @@ would do that too, but a program would see another /proc, and mounts of its own.
 blocked worker loses its lease. So the worker starts `env`, which changes the directory and becomes
 the program.
 
-**The main thread starts the children**, and not trio, which uses other threads. The kernel signals
-a subreaper when the *thread* ends that started it.
+**Short commands start in a thread.** A start waits until the child has joined its cgroup and got
+the processor, which takes seconds on a throttled host, and many checks may be due at once. The
+kernel signals a subreaper when that thread ends, but the subreaper sees that the worker lives.
 """
 
 from __future__ import annotations
@@ -170,6 +171,8 @@ class Processes:
         self._clock = clock
         self._lock = lock
         self._cgroups = cgroups
+        self._starting = trio.CapacityLimiter(1)
+        """A fork holds the interpreter's lock, so several at once would starve the event loop."""
         _, files_max = FILES_LIMIT  # each instance takes four
         resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
 
@@ -216,9 +219,13 @@ class Processes:
         stream = trio.lowlevel.FdStream(output)
         return RunningCommand(command, tree, stream, self._clock, stragglers_s=stragglers_s)
 
+    async def _start_in_thread(self, command: ProcessSpec) -> RunningCommand:
+        """A caller that is cancelled meanwhile still gets the command. Errors: CannotStart."""
+        return await trio.to_thread.run_sync(self.start, command, limiter=self._starting)
+
     async def follow(self, command: ProcessSpec, on_line: Callable[[str], object]) -> ExitStatus:
         """Run a command to its end, and pass its newest line on. Errors: CannotStart."""
-        running = self.start(command)
+        running = await self._start_in_thread(command)
         output = b""
         try:
             async with running.output:
@@ -239,7 +246,7 @@ class Processes:
     ) -> tuple[int, str]:
         """Run a short command to its end. Returns its exit code, and the beginning of what it
         wrote. Errors: CannotStart, also if it does not end in time."""
-        running = self.start(command)
+        running = await self._start_in_thread(command)
         timed_out = trio.Event()
         status = None
         try:
@@ -273,7 +280,6 @@ class _CgroupTree:
         self._clock = clock
         self._stop_signal = command.stop_signal
         self._payload = command.payload
-        self._payload_deadline = clock.now() + PAYLOAD_TIMEOUT_S
         self._must_signal = trio.Event()
         self._group = cgroups.make(
             command.name,
@@ -309,8 +315,9 @@ class _CgroupTree:
 
     async def _signal_when_ready(self) -> None:
         """Too early, the signal would end Podman in the middle of its work."""
+        deadline = self._clock.now() + PAYLOAD_TIMEOUT_S
         await self._must_signal.wait()
-        with self._clock.move_on_at(self._payload_deadline):
+        with self._clock.move_on_at(deadline):
             while not any(map(_runs_program, self._group.path.glob(self._payload))):
                 await self._clock.sleep(PAYLOAD_POLL_INTERVAL_S)
             await self._clock.sleep(PAYLOAD_POLL_INTERVAL_S)  # Podman learns of that, too

@@ -9,6 +9,7 @@ import pwd
 import signal
 import subprocess
 import sys
+import threading
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
@@ -311,3 +312,29 @@ def test_nothing_survives_a_worker_that_is_killed(tmp_path: Path) -> None:
     with path.open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
     assert not any(map(is_alive, pids))
+
+
+@pytest.mark.parametrize("is_followed", [False, True])
+async def test_a_slow_start_blocks_no_task_and_its_cancellation_leaves_no_process(
+    processes: Processes, shell: Shell, monkeypatch: pytest.MonkeyPatch, is_followed: bool
+) -> None:
+    has_begun, may_go_on = threading.Event(), threading.Event()
+    popen = subprocess.Popen
+    children = []
+
+    def slow_popen(*args, **options):
+        has_begun.set()
+        assert may_go_on.wait(30), "the event loop is blocked"
+        children.append(popen(*args, **options))
+        return children[0]
+
+    monkeypatch.setattr(subprocess, "Popen", slow_popen)
+    async with trio.open_nursery() as nursery:
+        if is_followed:
+            nursery.start_soon(processes.follow, shell("sleep 1000"), print)
+        else:
+            nursery.start_soon(partial(processes.run_short, shell("sleep 1000"), timeout_s=1000))
+        await trio.to_thread.run_sync(has_begun.wait, 30)
+        nursery.cancel_scope.cancel()
+        may_go_on.set()
+    assert children[0].returncode is not None
