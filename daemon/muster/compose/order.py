@@ -3,6 +3,9 @@
 Compose starts services side by side, and a group starts its members one after the other. So a
 member that is waited for holds up all later ones, also one that it needs without saying so. Such
 members therefore start as late as their dependents allow.
+
+A member that comes before a server fails its group in the end. So services that no server depends
+on follow the last server, where they are side members, and fail alone as under Compose.
 """
 
 from __future__ import annotations
@@ -47,12 +50,30 @@ def in_start_order(services: list[Service], report: Report) -> list[Service]:
             return services
         chosen = min(ready, key=lambda each: _rank(each, pending) if each in awaited else ())
         ordered.append(pending.pop(chosen.name))
+    ordered = _with_side_members_last(ordered, awaited)
     for at, service in enumerate(ordered):
         if service in awaited:
             _note_waiting(service, ordered[at + 1 :], report)
         elif "health" in service.table and service is not ordered[-1]:
             service.table["await-health"] = False
     return ordered
+
+
+def _with_side_members_last(ordered: list[Service], awaited: list[Service]) -> list[Service]:
+    """The group would never start if a member that is waited for needed a later one. So a service
+    stays before such a member if that names it, or if it has mounts, as a database does."""
+    end = max((at + 1 for at, each in enumerate(ordered) if each.ports), default=0)
+    head = ordered[:end]
+    awaited_end = max((at for at, each in enumerate(head) if each in awaited), default=0)
+    needed = [x for at, x in enumerate(head) if x in awaited or (x.mounts and at < awaited_end)]
+    for service in needed:  # which grows meanwhile
+        others = (each for each in head if each not in needed)
+        needed += [each for each in others if each.name in service.needs or _names(service, each)]
+    for service in reversed(head):
+        may_serve = service.ports or not service.networks  # the host's network needs no `ports`
+        if may_serve or any(service.name in each.needs for each in needed):
+            needed.append(service)
+    return sorted(head, key=lambda each: each not in needed) + ordered[end:]
 
 
 def _set_kind(service: Service, conditions: list[str], report: Report) -> bool:
@@ -88,11 +109,15 @@ def _rank(service: Service, pending: dict[str, Service]) -> tuple[bool, ...]:
     """Among those that are waited for, one goes last whose settings name one that has not started
     and that does not depend on it. A one-shot service is more likely to need a server than the
     other way round."""
+    others = [each for each in pending.values() if service.name not in (each.name, *each.needs)]
+    return "once" in service.table, any(_names(service, each) for each in others)
+
+
+def _names(service: Service, other: Service) -> bool:
+    """Whether its variables or its command have a host name of the other service."""
     table = service.table
     settings = " ".join([*table.get("env", {}).values(), *table.get("command", ())])
-    words = set(re.findall(r"[\w.-]+", settings))
-    others = [each for each in pending.values() if service.name not in (each.name, *each.needs)]
-    return "once" in table, any(words.intersection((each.name, *each.aliases)) for each in others)
+    return not {other.name, *other.aliases}.isdisjoint(re.findall(r"[\w.-]+", settings))
 
 
 def _note_waiting(awaited: Service, later: list[Service], report: Report) -> None:

@@ -147,6 +147,36 @@ def test_a_member_that_is_waited_for_starts_after_those_that_it_may_need(
 
 
 @pytest.mark.parametrize(
+    ("mailer", "db", "order"),
+    [
+        ("", "", "db web mailer"),
+        ("depends_on: [db]", "", "db web mailer"),
+        ("depends_on: [db], volumes: ['spool:/spool']", "", "db web mailer"),
+        ("volumes: ['spool:/spool']", "", "mailer db web"),
+        ("ports: ['25:25']", "", "mailer db web"),
+        ("", "depends_on: [mailer]", "mailer db web"),
+        ("", "environment: {SMTP: 'mailer:25'}", "mailer db web"),
+    ],
+)
+def test_a_service_follows_the_server_unless_the_start_may_need_it(
+    imported: Importer, mailer: str, db: str, order: str
+) -> None:
+    text = f"""
+    volumes: {{spool: }}
+    services:
+      cache: {{image: a}}
+      mailer: {{image: a, restart: always, {mailer}}}
+      db: {{image: a, {db}}}
+      web:
+        image: a
+        ports: ["80:80"]
+        environment: {{SMTP: mailer}}
+        depends_on: {{db: {{condition: service_healthy}}, cache: {{condition: service_started}}}}
+    """
+    assert list(members(imported(text))) == ["cache", *order.split()]
+
+
+@pytest.mark.parametrize(
     ("keys", "policy"),
     [
         ("", "on-failure"),
