@@ -34,7 +34,7 @@ from muster_protocol.programs.exchange import (
 from muster_protocol.programs.failover import DaemonNotice
 from muster_protocol.types import Address, NodeId
 from muster_protocol.worker.machine import WorkerMachine
-from muster_protocol.worker.messages import HELLOS, LOGS_WANTED, LogLine, LogLines
+from muster_protocol.worker.messages import HELLOS, LOGS_WANTED, FilesVerified, LogLine, LogLines
 from muster_simulator.clock import WALL_START, SimClock
 from muster_simulator.groups import SimGroup
 from muster_simulator.links import Link
@@ -256,6 +256,9 @@ class NodeWorkers(VolumeHosts):
             purpose = HELLOS.decode(data).purpose
             if purpose == "agents":
                 await frames.receive()  # no agents run here, so there is nothing to send
+            elif purpose == "files":
+                await frames.receive()
+                await frames.send(encode(FilesVerified(())))  # it unpacks nothing
             elif purpose == "logs":
                 await self._show_lines(host, frames)
             else:

@@ -186,4 +186,11 @@ def test_verify_replaces_damaged_files_of_an_artifact_and_of_large_code(node):
     assert {path: path.read_text() for path in before} == before
     assert "replaced the damaged file 'vectors.json'" in muster(node, "logs", "rotten")
     muster(node, "blobs", "rotten", "--verify")
+
+    def needs_restart():
+        return "may have read it" in str(answer_of(node, "status"))
+
+    wait_for(needs_restart, IN_TIME_S, "the status lacks the damage")
+    muster(node, "restart", "rotten")
+    wait_for(lambda: not needs_restart(), IN_TIME_S, "the problem stays")
     muster(node, "rm", "rotten")

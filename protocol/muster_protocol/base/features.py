@@ -77,6 +77,7 @@ CAUSES = Feature("codes for the reasons why instances have ended", 6, control_mi
 
 SIDE_MEMBERS = Feature("a side member fails without its group, from the group's next start", 7, 7)
 LOCAL_IMAGES = Feature("a rollback to the earlier build of a local image", 7, 7)
+DAMAGED_FILES = Feature("damaged files of artifacts are a problem in the status", 7, 7)
 
 STOP_REQUESTS = Feature("asking the leader whether a node may stop", peer_version=1)
 CANCELLED_CALLS = Feature("`CancelCall`", peer_version=3)

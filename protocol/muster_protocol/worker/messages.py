@@ -73,15 +73,20 @@ class StoredCode(msgspec.Struct, frozen=True, array_like=True):
 
 
 class VerifyFiles(msgspec.Struct, frozen=True, array_like=True):
-    """Check and repair the unpacked blobs of this program, or with "" those of all."""
+    """Check and repair the unpacked blobs of this program, or with "" those of all. With None,
+    only report what earlier checks have found."""
 
-    owner: str
+    owner: str | None
 
 
 class FilesVerified(msgspec.Struct, frozen=True, array_like=True):
-    """`failed`: the owner and the digest of each blob whose files were not found intact."""
+    """`failed`: the owner and the digest of each blob whose files were not found intact.
+    `damaged`, `exposed`: the programs with a file that could not be replaced, and those that still
+    run since before a damaged file was found."""
 
     failed: tuple[tuple[str, str], ...]
+    damaged: tuple[str, ...] = ()
+    exposed: tuple[str, ...] = ()
 
 
 class LogsWanted(msgspec.Struct, frozen=True, array_like=True):

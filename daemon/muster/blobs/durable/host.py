@@ -9,8 +9,9 @@ import msgspec
 import trio
 
 from muster.base.polling import next_poll
-from muster.blobs.durable.unpacked import verify_unpacked
+from muster.blobs.durable.unpacked import ask_worker, verify_unpacked
 from muster_protocol.backoff import ExponentialBackoff
+from muster_protocol.base import features
 from muster_protocol.blobs.durable.collection import is_held, orphans
 from muster_protocol.blobs.durable.copies import SCRUB_INTERVAL_S, Fetch, HostReport, HostRequest
 from muster_protocol.blobs.durable.records import ALL_OWNERS, BLOBS, BlobFile
@@ -18,6 +19,7 @@ from muster_protocol.effects import Notify
 from muster_protocol.errors import MusterError
 from muster_protocol.programs.records import CLUSTER
 from muster_protocol.types import Severity
+from muster_protocol.worker.messages import FilesVerified, VerifyFiles
 
 if TYPE_CHECKING:
     from muster.blobs.durable.ports import Copies, DurableContext
@@ -29,6 +31,9 @@ FETCHES_MAX: Final = 3
 """Concurrent fetches. They share one disk, but a small blob should not wait for a large one."""
 
 FETCH_BACKOFF: Final = ExponentialBackoff(first_s=5.0, max_s=600.0)
+
+WORKER_BACKOFF: Final = ExponentialBackoff(first_s=5.0, max_s=3_600.0, factor=8.0)
+"""A worker of an earlier release refuses each question about damaged files, and logs that."""
 
 
 class _Failure(msgspec.Struct, frozen=True):
@@ -65,6 +70,9 @@ class BlobHost:
         self._scrubbing = _Chore("scrub", self._scrub)
         for chore in (self._sweeping, self._scrubbing):
             nursery.start_soon(self._repeat, chore)
+        self._damage = FilesVerified(())
+        self._has_reported = trio.Event()
+        nursery.start_soon(self._follow_damage)
 
     async def report(self, request: HostRequest) -> HostReport:
         """Begin the requested work, and report. Errors: those of `Copies`."""
@@ -91,7 +99,26 @@ class BlobHost:
         stored = dict.fromkeys(file.name for file in intact)
         failures = self._recent_failures()
         unsound = tuple(self._unsound | self._unsound_unpacked)
-        return HostReport(free_bytes, stored, fetching, failures, verifying, unsound)
+        self._has_reported.set()
+        damage = self._damage.damaged, self._damage.exposed
+        return HostReport(free_bytes, stored, fetching, failures, verifying, unsound, *damage)
+
+    async def _follow_damage(self) -> None:
+        """Ask the worker for its findings after each report, so that no report waits for it."""
+        refusals = 0
+        while True:
+            await self._has_reported.wait()
+            self._has_reported = trio.Event()
+            if not features.DAMAGED_FILES.in_cluster(self._node.cluster_version()):
+                continue
+            try:
+                self._damage = await ask_worker(self._node, VerifyFiles(None))
+                refusals = 0
+            except MusterError as error:
+                self._damage = FilesVerified(())
+                self._log("scrub.postponed", Severity.INFO, reason=str(error))
+                await self._node.clock.sleep(WORKER_BACKOFF.delay_s(refusals))
+                refusals += 1
 
     def _recent_failures(self) -> dict[str, str]:
         now = self._node.clock.now()

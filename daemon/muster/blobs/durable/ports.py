@@ -49,6 +49,6 @@ class DurableContext(StoreAccess, Protocol):
     """A node with durable blobs."""
 
     blob_problems: Sequence[Problem]
-    """On the leader: the blobs with too few copies."""
+    """On the leader: the blobs with too few copies, or with damaged unpacked files."""
 
     def stored_records(self) -> Records: ...

@@ -10,19 +10,26 @@ from muster_protocol.base.wire.framing import encode
 from muster_protocol.blobs.durable.records import BLOB_RECORDS, BlobFile, blob_key
 from muster_protocol.errors import LocalError
 from muster_protocol.limits import FRAME_BYTES_MAX
-from muster_protocol.worker.messages import FILES_VERIFIED, VerifyFiles, WorkerHello
+from muster_protocol.worker.messages import FILES_VERIFIED, FilesVerified, VerifyFiles, WorkerHello
 
 
 async def verify_unpacked(node: DurableContext, owner: str) -> list[BlobFile]:
     """The blobs of this owner whose files have failed the check. Errors: MusterError."""
+    failed = (await ask_worker(node, VerifyFiles(owner))).failed
+    entries = [await node.stored_records().read(blob_key(*each)) for each in failed]
+    return [BLOB_RECORDS.decode(entry.value).file for entry in entries if entry is not None]
+
+
+async def ask_worker(node: DurableContext, request: VerifyFiles) -> FilesVerified:
+    """The worker's reply; an empty one without a worker. Errors: MusterError."""
     try:
         connection = await node.world.network.dial_here(node.config.worker.socket)
     except OSError:  # this host runs no programs
-        return []
+        return FilesVerified(())
     worker = FrameStream(connection, bytes_max=FRAME_BYTES_MAX)
     try:
         await worker.send(encode(WorkerHello("files")))
-        await worker.send(encode(VerifyFiles(owner)))
+        await worker.send(encode(request))
         reply = await worker.receive()
     except trio.BrokenResourceError:
         reply = b""
@@ -30,6 +37,4 @@ async def verify_unpacked(node: DurableContext, owner: str) -> list[BlobFile]:
         await worker.aclose()
     if not reply:
         raise LocalError("muster-worker has ended, or is too old to verify unpacked files")
-    failed = FILES_VERIFIED.decode(reply).failed
-    entries = [await node.stored_records().read(blob_key(*each)) for each in failed]
-    return [BLOB_RECORDS.decode(entry.value).file for entry in entries if entry is not None]
+    return FILES_VERIFIED.decode(reply)

@@ -16,7 +16,7 @@ from muster.blobs.durable.surveys import Surveys
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.blobs.durable.collection import record_deletions
 from muster_protocol.blobs.durable.copies import Absences, HostRequest
-from muster_protocol.blobs.durable.problems import blob_problems
+from muster_protocol.blobs.durable.problems import blob_problems, damage_problems
 from muster_protocol.blobs.durable.records import BLOB_RECORDS, BLOBS, complete_records
 from muster_protocol.effects import Notify
 from muster_protocol.errors import MusterError
@@ -78,7 +78,9 @@ class Upkeep:
         entries = list(items(leadership.read, BLOBS))  # first, so that the survey is newer
         survey = await self._surveys.take()
         records = complete_records(entries)
-        self._node.blob_problems = blob_problems(records, survey, wall=self._clock.wall())
+        wall = self._clock.wall()
+        damage = damage_problems(survey, wall=wall)
+        self._node.blob_problems = [*blob_problems(records, survey, wall=wall), *damage]
         states = {member.id: member.state for member in self._node.members()}
         repairs = self._absences.repairs(records, survey, states, now=self._clock.now())
         await self._surveys.replicate(survey, repairs)

@@ -88,8 +88,6 @@ class Fetches:
         self._logger = logger
         self._fetches: dict[BlobDirectory, _Fetch] = {}
         self._in_use: list[BlobDirectory] = []
-        self._readers: list[tuple[BlobDirectory, Callable[[str], object]]] = []
-        """Each instance's directories, with the function that writes to its log."""
         self._times = FileTimes(clock, logger)
         self.scrubs = Scrubs(commands.environments, self._verify, clock=clock, logger=logger)
         self._found_at: dict[BlobDirectory, float] = {}
@@ -154,8 +152,6 @@ class Fetches:
             for directory in needed:
                 self._in_use.append(directory)
                 stack.callback(self._in_use.remove, directory)
-                self._readers.append((directory, note))
-                stack.callback(self._readers.remove, (directory, note))
             next_note = 0.0
             while needed and (reason := await self.check(run.name, run.version, run.task)):
                 if self._clock.now() >= next_note:
@@ -164,6 +160,8 @@ class Fetches:
                 with self._clock.move_on_after(REPLY_TIMEOUT_S):
                     await instance.stopping.wait()
                     raise CannotStart(STOPPED_EARLY)
+            for directory in needed:
+                stack.enter_context(self.scrubs.reading(directory, note))
             yield
 
     def _needed(self, name: str, task: Task) -> dict[BlobDirectory, str]:
@@ -222,9 +220,6 @@ class Fetches:
         finally:
             self._in_use.remove(directory)
             await self._remove(Path(order.stage))
-        for each, note in self._readers if code in (Exit.REPAIRED, Exit.DAMAGED) else ():
-            if each == directory:
-                note(f"{attempt.step}; if it has read that: muster restart {directory.owner}")
         return code, attempt.step
 
     def _order(self, directory: BlobDirectory) -> Order:
@@ -300,6 +295,7 @@ class Fetches:
             self._logger.warning("files.not-deleted", why=str(error))
             return False
         self._found_at.pop(directory, None)
+        self.scrubs.damaged.pop(directory, None)
         await self._remove(stage)
         self._logger.info("files.deleted", name=directory.owner, path=str(directory.path))
         return True

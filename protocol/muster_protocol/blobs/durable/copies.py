@@ -77,6 +77,10 @@ class HostReport(msgspec.Struct, frozen=True, omit_defaults=True):
     """The number of copies that wait to be hashed."""
     unsound: tuple[str, ...] = ()
     """The files that have failed their last scrub, even if they were replaced since."""
+    damaged: tuple[str, ...] = ()
+    """The programs with an unpacked file that is damaged, and could not be replaced."""
+    exposed: tuple[str, ...] = ()
+    """The programs with a running instance that may have read a damaged file."""
 
 
 class Survey(msgspec.Struct, frozen=True, kw_only=True):

@@ -1,8 +1,8 @@
-"""Reports blobs with too few copies, as one problem for each program."""
+"""Reports blobs with too few copies, as one problem for each program, and damaged files."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
 from muster_protocol.blobs.durable.copies import Survey
 from muster_protocol.blobs.durable.records import BlobRecord
@@ -27,6 +27,21 @@ def blob_problems(records: Iterable[BlobRecord], survey: Survey, *, wall: float)
         severity = Severity.WARNING if copies else Severity.ERROR
         problems[file.owner] = Problem(f"blobs:{file.owner}", "", severity, text, fix, wall)
     return list(problems.values())
+
+
+def damage_problems(survey: Survey, *, wall: float) -> Iterator[Problem]:
+    """One problem for each host and program whose unpacked files need an administrator."""
+    for node, report in sorted(survey.reports.items()):
+        (host,) = survey.named([node])
+        for name in dict.fromkeys(report.damaged + report.exposed):
+            text = f"a file in the code or an artifact of {name} on {host} "
+            if name in report.damaged:
+                text += "is damaged, and cannot be replaced"
+                fix = f"see the log of muster-worker there, then: muster blobs {name} --verify"
+            else:
+                text += "was damaged and is replaced, but the running program may have read it"
+                fix = f"muster restart {name}"
+            yield Problem(f"blobs:{name}", host, Severity.WARNING, text, fix, wall)
 
 
 def _why_too_few(record: BlobRecord, survey: Survey) -> tuple[str, str]:

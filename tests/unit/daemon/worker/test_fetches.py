@@ -18,9 +18,13 @@ from muster.worker.artifacts.scrubs import POLL_INTERVAL_S
 from muster.worker.host.blob_files import listed
 from muster.worker.host.host_command import Accounts, Commands
 from muster.worker.instances import ExitStatus, OrderedInstance
+from muster_protocol.base.wire.framing import encode
+from muster_protocol.blobs.durable.copies import HostReport, Survey
+from muster_protocol.blobs.durable.problems import damage_problems
 from muster_protocol.programs.exchange import RunInstance
 from muster_protocol.programs.reasons import Code, code_of
 from muster_protocol.programs.records import Artifact, Task
+from muster_protocol.worker.messages import FILES_VERIFIED, VerifyFiles
 
 
 def task_of(digit, size=1):
@@ -56,6 +60,15 @@ class Host:
 
     async def check(self, digit, name="app"):
         return await self.fetches.check(name, int(digit), task_of(digit))
+
+    async def fixes(self):
+        """The advice of each problem that its findings cause."""
+        frames = AsyncMock(receive=AsyncMock(return_value=encode(VerifyFiles(None))))
+        await self.fetches.scrubs.serve(frames)
+        found = FILES_VERIFIED.decode(*frames.send.await_args.args)
+        report = HostReport(0, damaged=found.damaged, exposed=found.exposed)
+        survey = Survey(reports={"n1": report}, electorate=None, names={})
+        return [each.next.rpartition(": ")[2] for each in damage_problems(survey, wall=0)]
 
     def running(self, digit):
         instance = OrderedInstance(RunInstance("app", "0", 1, 1, task_of(digit), {}), print)
@@ -128,6 +141,21 @@ async def test_old_files_are_checked_and_refused_until_they_are_repaired(
     host.has_copy = True
     await trio.sleep(POLL_INTERVAL_S)
     assert not await host.check("1")
+
+
+@pytest.mark.parametrize("has_copy", [False, True])
+async def test_a_weekly_finding_is_a_problem_while_it_matters(host, autojump_clock, has_copy):
+    unrepaired = [] if has_copy else ["muster blobs app --verify"]
+    async with host.running("1"):
+        host.has_copy = has_copy
+        os.utime(listed(host.root)[0].path, (0, 0))
+        assert not await host.fixes()
+        await trio.sleep(POLL_INTERVAL_S + 1)
+        assert await host.fixes() == (unrepaired or ["muster restart app"])
+    assert await host.fixes() == unrepaired
+    host.has_blob.return_value = False
+    await trio.sleep(20)
+    assert not await host.fixes()
 
 
 @pytest.mark.parametrize("is_new_worker", [False, True])
