@@ -50,6 +50,7 @@ from muster.node.handlers.admin import AdminHandlers, Reload
 from muster.node.handlers.cluster import ClusterHandlers
 from muster.scheduler.handlers.declarations import DeclarationHandlers
 from muster.scheduler.handlers.exec import ExecHandlers, relay_execs
+from muster.scheduler.handlers.failover import FailoverHandlers
 from muster.scheduler.handlers.names import NameHandlers, targets
 from muster.scheduler.handlers.programs import ProgramHandlers
 from muster.scheduler.handlers.volumes import DataHandlers
@@ -196,6 +197,7 @@ def answering_objects(
         DoctorHandlers(node.ports),
         DurableHandlers(node.ports, audit),
         ExecHandlers(node.ports, audit, nursery),
+        FailoverHandlers(node.ports, audit),
         HealthHandlers(node.ports, audit),
         LockHandlers(node.ports, audit, nursery),
         LogHandlers(node.ports, feed),

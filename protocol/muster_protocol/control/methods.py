@@ -25,6 +25,7 @@ from muster_protocol.control.blobs import BLOB_METHODS
 from muster_protocol.control.declarations import DECLARATION_METHODS
 from muster_protocol.control.durable import DURABLE_METHODS
 from muster_protocol.control.exec import EXEC_METHODS
+from muster_protocol.control.failover import FAILOVER_METHODS
 from muster_protocol.control.health import HEALTH_METHODS
 from muster_protocol.control.programs import PROGRAM_METHODS, FailoverRow, GpuRow
 from muster_protocol.control.queues import QUEUE_METHODS
@@ -675,6 +676,7 @@ METHODS: Final[Mapping[str, Method]] = {
     **EXEC_METHODS,
     **BLOB_METHODS,
     **DURABLE_METHODS,
+    **FAILOVER_METHODS,
     **HEALTH_METHODS,
     **LOCK_METHODS,
     **PROGRAM_METHODS,

@@ -927,8 +927,8 @@ PROGRAM_METHODS: Final[Mapping[str, Method]] = {
         ADMIN,
         ConfirmParams,
         DoneResult,
-        "Confirm that an unresponsive host is powered off, so that its fenced programs start "
-        "elsewhere. If it is not, they may run twice.",
+        "Confirm that an unresponsive host is powered off, so that its programs start "
+        "elsewhere, also during a pause of failover. If it is not, they may run twice.",
         "confirm_off",
     ),
 }

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from muster_protocol.control.bases import DoneResult
     from muster_protocol.control.declarations import DeclarationItem
     from muster_protocol.control.durable import BlobsResult
+    from muster_protocol.control.failover import FailoverResult
     from muster_protocol.control.health import HealthResult, HistoryResult, PerformanceResult
     from muster_protocol.control.methods import (
         AgentsResult,
@@ -316,6 +317,19 @@ class AsyncRequests:
         """List the artifacts and large code of one program or of all, with sizes and hosts."""
         return await self._client.call("blobs.list", name=name)
 
+    async def failover(self) -> FailoverResult:
+        """List the hosts' leases, and a pause of failover."""
+        return await self._client.call("failover")
+
+    async def pause_failover(self, for_s: float) -> DoneResult:
+        """Pause failover, so that no program stops for a lost network or quorum. The pause protects
+        a host only once `failover()` shows that it has confirmed it."""
+        return await self._client.call("failover.pause", for_s=for_s)
+
+    async def resume_failover(self) -> DoneResult:
+        """End a pause of failover. `failover()` shows which hosts have confirmed that."""
+        return await self._client.call("failover.resume")
+
     async def health(self) -> HealthResult:
         """List all members with their newest vital signs."""
         return await self._client.call("health")
@@ -338,8 +352,8 @@ class AsyncRequests:
         return await self._client.call("hosts.fences")
 
     async def confirm_off(self, node: str) -> DoneResult:
-        """Confirm that an unresponsive host is powered off, so that its fenced programs start
-        elsewhere. If it is not, they may run twice."""
+        """Confirm that an unresponsive host is powered off, so that its programs start elsewhere,
+        also during a pause of failover. If it is not, they may run twice."""
         return await self._client.call("hosts.confirm", node=node)
 
     async def routes(self) -> RoutesResult:

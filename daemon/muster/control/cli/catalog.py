@@ -98,6 +98,7 @@ GROUPS = {
         "rebalance": ("scheduler.hosts", "move programs to hosts with less load"),
         "drain": ("scheduler.hosts", "move all programs off a host for maintenance"),
         "undrain": ("scheduler.hosts", "end maintenance, so that a host accepts programs again"),
+        "failover": ("scheduler.failover", "pause failover for network work, or list the leases"),
         "fence": (
             "scheduler.hosts",
             "show fencing (STONITH), or confirm that a host is powered off",

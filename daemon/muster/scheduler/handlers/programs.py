@@ -75,6 +75,7 @@ from muster_protocol.programs.records import (
 )
 from muster_protocol.scheduler.balance import Move
 from muster_protocol.scheduler.gpus import is_busy
+from muster_protocol.scheduler.lease_status import Contact, contact_of, programs_under
 from muster_protocol.scheduler.overview import (
     DataView,
     HostView,
@@ -454,19 +455,36 @@ class ProgramHandlers(LeaderHandlers):
         return p.FencesResult(can_fence=overview.can_fence, fences=rows)
 
     async def hosts_confirm(self, params: p.ConfirmParams, caller: Caller) -> DoneResult:
-        waiting = unfenced(await self._overview())
+        overview = await self._overview()
+        waiting = unfenced(overview)
+        # A lease with the first terms ends within seconds, and an older leader would not close it.
+        leases = {each.node: each for each in overview.leases if each.terms.number}
         names = self._node.names()
-        node = next((each for each in waiting if params.node in (each, names.get(each))), None)
+        nodes = (*waiting, *leases)
+        node = next((each for each in nodes if params.node in (each, names.get(each))), None)
         if node is None:
             raise Refused("conflict", f"no program waits until {params.node} is fenced")
-        if any(member.id == node for member in self._node.others()):
+        if node == self._node.me or any(member.id == node for member in self._node.others()):
             reason = f"{params.node} is not off, because its musterd answers"
             raise Refused("conflict", f"{reason}: start muster-worker there, or switch it off")
+        if (lease := leases.get(node)) is None:
+            session = waiting[node][0].allocation.unfenced
+            programs = list(dict.fromkeys(instance.name for instance in waiting[node]))
+        elif lease.is_alive:
+            reason = f"{params.node} is not off, because a keeper has just heard its worker"
+            raise Refused("conflict", f"{reason}: switch it off, and repeat this after 10 s")
+        elif contact_of(lease) is Contact.RENEWING:
+            reason = f"{params.node} may have renewed its lease {lease.unanswered_s:.0f} s ago"
+            raise Refused("conflict", f"{reason}: repeat this when it has been silent for 10 s")
+        else:
+            session = lease.session
+            programs = programs_under(overview, lease)
         self._audit.command(caller, "fence", {"node": node, "confirmed": True})
-        fence = Fence(session=waiting[node][0].allocation.unfenced, wall=self._clock.wall())
+        fence = Fence(session=session, wall=self._clock.wall())
         await StoredRecords(self._node).write(FENCES + node, record_bytes(fence))
-        programs = ", ".join(dict.fromkeys(instance.name for instance in waiting[node]))
-        return DoneResult(message=f"{programs} may start elsewhere")
+        if not programs:
+            return DoneResult(message=f"{params.node} counts as off; it had no programs")
+        return DoneResult(message=f"{', '.join(programs)} may start elsewhere")
 
 
 async def _read(records: StoredRecords, name: str) -> tuple[int, Program | None]:

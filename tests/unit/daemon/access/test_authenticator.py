@@ -46,7 +46,7 @@ ROLES = ["view", "use", "deploy", "admin"]
 # result is filtered. "named": for the name in the request. "all": only without a pattern.
 NEEDS = {
     ("view", "any"): """whoami status members version partition raft topology upgrade events alerts
-        programs.balance programs.names routes.list""",
+        programs.balance programs.names routes.list failover""",
     ("view", "named"): """programs.list programs.explain programs.history programs.moves
         programs.data volumes.snapshots blobs.list variables.list""",
     ("view", "all"): """info agents discovery keys votes debug.metrics hosts.fences health
@@ -67,7 +67,7 @@ NEEDS = {
         alerts.silence backup.store backup.shared backup.origin volumes.import volumes.piece
         programs.rehome programs.resume hosts.drain hosts.undrain hosts.confirm raft.transfer
         raft.voters raft.add raft.remove store.backup access.list access.grant access.revoke
-        access.certificate tokens.create tokens.revoke tokens.reset
+        access.certificate tokens.create tokens.revoke tokens.reset failover.pause failover.resume
         restore.begin restore.states restore.finish volumes.restore blobs.verify""",
 }
 NEEDED = {method: need for need, methods in NEEDS.items() for method in methods.split()}

@@ -1,0 +1,126 @@
+"""What the leader's view of the leases means for an operator.
+
+A session may stay open long after its last renewal: keepers still hear its worker, failover is
+paused or slow, or too few keepers are left to prove its end. Its last reports are stale then.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Collection, Iterator, Mapping
+from typing import Final
+
+from msgspec.structs import replace
+
+from muster_protocol.health.problems import Problem
+from muster_protocol.programs.reasons import Code, Reason, cause_of, with_text
+from muster_protocol.programs.wording import say
+from muster_protocol.scheduler.overview import InstanceView, LeaseView, Overview
+from muster_protocol.store.leases import EXPIRY_TIMEOUT_S
+from muster_protocol.types import NodeId, Severity
+from muster_protocol.units import rounded_duration
+
+PROOF_GRACE_S: Final = 5.0
+"""The keepers' proof may come so much later than the timeout after the last renewal."""
+
+
+class Contact(enum.StrEnum):
+    """What the cluster hears of a host with a lease."""
+
+    RENEWING = "renewing"
+    WORKER_ONLY = "worker-only"
+    SILENT = "silent"
+
+
+def contact_of(lease: LeaseView) -> Contact:
+    if lease.unanswered_s < EXPIRY_TIMEOUT_S:
+        return Contact.RENEWING
+    return Contact.WORKER_ONLY if lease.is_alive else Contact.SILENT
+
+
+def programs_under(overview: Overview, lease: LeaseView) -> list[str]:
+    """The names of the programs of which this session holds an instance."""
+    held = (each for each in overview.instances if each.allocation.session == lease.session)
+    return list(dict.fromkeys(each.name for each in held))
+
+
+def why_unconfirmed(overview: Overview, lease: LeaseView) -> str:
+    """Why a host does not obey the pause yet, or still obeys one that is over; "" if neither."""
+    report = lease.report
+    if overview.pause is None:
+        if not (lease.terms.pause or (report is not None and report.terms.pause)):
+            return ""
+    elif report is not None and report.pause == overview.pause.revision:
+        return ""
+    if lease.is_old_worker:
+        return "its muster-worker is an older release, which knows no pause"
+    match contact_of(lease):
+        case Contact.RENEWING:
+            return "its worker has not replied yet"
+        case Contact.WORKER_ONLY:
+            return "its worker runs, but its musterd does not answer"
+        case Contact.SILENT:
+            return f"it has not renewed its lease for {rounded_duration(lease.unanswered_s)}"
+
+
+def overdue_leases(overview: Overview) -> list[LeaseView]:
+    """The sessions without renewals that an ordinary failover would have closed by now."""
+    late_s = EXPIRY_TIMEOUT_S + PROOF_GRACE_S
+    return [each for each in overview.leases if each.terms.number and each.unanswered_s >= late_s]
+
+
+def _why_open(lease: LeaseView) -> str:
+    """Why the programs of a silent host have not moved."""
+    if lease.terms.keepers and lease.unanswered_s >= lease.terms.timeout_s + PROOF_GRACE_S:
+        return "the keepers have not proved that its lease has ended"
+    if lease.terms.pause:
+        return "failover is paused for it"
+    return f"its failover time is {rounded_duration(lease.terms.timeout_s)}"
+
+
+def overdue_note(lease: LeaseView) -> Reason:
+    """The note for the instances of an overdue session."""
+    reason = say(Code.UNRESPONSIVE)
+    if lease.is_alive:
+        return with_text(reason, f"{reason}, but its worker keeps the programs running")
+    return with_text(reason, f"its host is silent, and {_why_open(lease)}")
+
+
+def without_stale_reports(overview: Overview) -> Overview:
+    """This overview, in which the instances of silent hosts count as down."""
+    silent = {each.session: each for each in overdue_leases(overview) if not each.is_alive}
+
+    def current(view: InstanceView) -> InstanceView:
+        if (lease := silent.get(view.allocation.session)) is None:
+            return view
+        note = overdue_note(lease)
+        return replace(view, state=None, note=str(note), cause=cause_of(note))
+
+    return replace(overview, instances=tuple(map(current, overview.instances)))
+
+
+def lease_problems(
+    overview: Overview, names: Mapping[NodeId, str], present: Collection[NodeId], *, wall: float
+) -> Iterator[Problem]:
+    """Programs on hosts that do not renew, and hosts that ignore a pause. `present`: the nodes
+    whose daemon answers."""
+    for lease in overdue_leases(overview):
+        name = names.get(lease.node, lease.node[:8])
+        if not (programs := ", ".join(programs_under(overview, lease))):
+            continue
+        if lease.is_alive:
+            text = f"{name} still runs {programs}, but its musterd does not report to the leader"
+            text += ", so nothing is restarted there"
+            fix = f"on {name}: systemctl status musterd; muster doctor"
+        else:
+            text = f"{name} is silent, and {programs} cannot start elsewhere: {_why_open(lease)}"
+            fix = f"bring {name} back; or switch it off, then: muster fence --confirmed {name}"
+            if lease.node in present:
+                fix = f"on {name}: systemctl restart muster-worker"
+        yield Problem("lease", name, Severity.ERROR, text, fix, wall - lease.unanswered_s)
+    for lease in overview.leases:
+        if overview.pause is not None and lease.is_old_worker:
+            name = names.get(lease.node, lease.node[:8])
+            text = f"failover is not paused for {name}: {why_unconfirmed(overview, lease)}"
+            fix = f"on {name}: systemctl restart muster-worker"
+            yield Problem("unpaused", name, Severity.WARNING, text, fix, wall)
