@@ -1,7 +1,7 @@
 """`make deb`: a Debian package with muster and all that it needs of Python, in dist/.
 
     /usr/lib/muster            a private virtual environment: the packages of requirements.lock
-    /usr/bin/muster, musterd, muster-worker, muster-api   into it
+    /usr/bin/muster, musterd, muster-worker, muster-keeper, muster-api   into it
     /usr/share/muster          the muster.toml that the first installation copies to /etc/muster
     /usr/lib/systemd, sysusers.d, tmpfiles.d, manual pages, completions, documents
 
@@ -59,6 +59,7 @@ PROGRAMS: Final = {
     "muster": "muster.control.cli.entry",
     "musterd": "muster.node.entry",
     "muster-worker": "muster.worker.entry",
+    "muster-keeper": "muster.keeper.main",
     "muster-api": "muster.api.entry",
 }
 SYSTEMD_MIN: Final = 252

@@ -44,6 +44,7 @@ from muster_protocol.worker.messages import (
     LogLines,
     LogsWanted,
     WorkerHello,
+    WorkerStatus,
 )
 
 DAEMON: Final = "muster"
@@ -72,6 +73,7 @@ class Server(msgspec.Struct, eq=False, kw_only=True):
     logs: Logs
     deliver: Callable[[object], object]
     """Passes an event to `WorkerMachine`."""
+    status: Callable[[], WorkerStatus]
     serve_agents: Callable[[Frames, WorkerHello], Awaitable[None]]
     serve_volume: Callable[[Frames], Awaitable[None]]
     serve_archive: Callable[[Frames], Awaitable[None]]
@@ -157,6 +159,9 @@ class Server(msgspec.Struct, eq=False, kw_only=True):
             purpose = hello.purpose
             if purpose == "logs":
                 await self._serve_output(frames)
+                return
+            if purpose == "status":
+                await frames.send(encode(self.status()))
                 return
             _check_user(stream)  # the other purposes decide what runs here
             if purpose in ("agents", "scope"):
@@ -258,7 +263,7 @@ def _is_wanted(line: LogLine, request: LogsWanted) -> bool:
 
 def _check_user(stream: trio.SocketStream) -> None:
     """Refuse everybody but the daemon, which decides what runs here. Other members of its group may
-    only read output. Errors: RemoteError."""
+    only read output and the status. Errors: RemoteError."""
     credentials = stream.socket.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
     _, uid, _ = _CREDENTIALS.unpack(credentials)
     if uid in (0, os.geteuid()):

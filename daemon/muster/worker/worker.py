@@ -76,6 +76,7 @@ from muster_protocol.programs.exchange import (
     LeaseUntil,
     LookUpImages,
     NewCheck,
+    Phase,
     RenewalReply,
     ReplaceMembers,
     SendBeats,
@@ -88,6 +89,7 @@ from muster_protocol.programs.exchange import (
 )
 from muster_protocol.programs.terms import KeeperNotice
 from muster_protocol.worker.machine import WorkerMachine
+from muster_protocol.worker.messages import WorkerStatus
 
 FLUSH_TIMEOUT_S: Final = 1.0
 """The time for the last renewal to reach the daemon."""
@@ -173,6 +175,7 @@ class Worker:
             offload=self._offload,
             logs=self.logs,
             deliver=self._deliver,
+            status=lambda: _status_of(machine, clock.now()),
             serve_agents=self.agents.serve,
             serve_volume=self.volumes.take_connection,
             serve_archive=archives.serve,
@@ -454,3 +457,12 @@ class Worker:
         alike = (instance for instance in self._instances.values() if check.is_alike(instance.run))
         instance = next(alike, None)
         return partial(self._drivers.runner.run_beside, instance) if instance is not None else None
+
+
+def _status_of(machine: WorkerMachine, now: float) -> WorkerStatus:
+    phases = Phase.STARTING, Phase.RUNNING
+    running = [each for each in machine.instances.values() if each.phase in phases]
+    names = tuple(sorted({each.run.name for each in running}))
+    if machine.lease.report(now).is_kept or all(each.may_overlap for each in running):
+        return WorkerStatus(names)
+    return WorkerStatus(names, max(0.0, machine.lease.stop_at - now))

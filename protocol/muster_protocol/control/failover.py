@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Mapping
 from typing import Annotated, Final
 
@@ -11,6 +12,23 @@ from muster_protocol.control.bases import ADMIN, VIEW, DoneResult, Method, NoPar
 
 PAUSE_MAX_S: Final = 86_400.0
 """A pause that somebody has forgotten must end."""
+
+
+class LeaseState(enum.StrEnum):
+    """What the lease of a host depends on now."""
+
+    KEEPERS = "keepers"
+    LEADER = "leader"
+    PAUSED = "paused"
+    NONE = "none"
+
+
+LEASE_TEXTS: Final[Mapping[str, str]] = {
+    LeaseState.KEEPERS: "from the keepers, so programs run on without a leader or musterd",
+    LeaseState.LEADER: "from the leader, not from keepers, so programs stop without a leader",
+    LeaseState.PAUSED: "holds until the pause ends, also without a network",
+    LeaseState.NONE: "none, until a leader answers",
+}
 
 
 class PauseParams(Params, frozen=True, kw_only=True):

@@ -25,7 +25,7 @@ from muster_protocol.control.blobs import BLOB_METHODS
 from muster_protocol.control.declarations import DECLARATION_METHODS
 from muster_protocol.control.durable import DURABLE_METHODS
 from muster_protocol.control.exec import EXEC_METHODS
-from muster_protocol.control.failover import FAILOVER_METHODS
+from muster_protocol.control.failover import FAILOVER_METHODS, LeaseState
 from muster_protocol.control.health import HEALTH_METHODS
 from muster_protocol.control.programs import PROGRAM_METHODS, FailoverRow, GpuRow
 from muster_protocol.control.queues import QUEUE_METHODS
@@ -163,7 +163,8 @@ class StatusResult(Result, frozen=True, kw_only=True):
     has no replica, or has not heard a quorum since its start, `keys_known` is false and `keys` is
     0. During an election, `verdict` is NOT QUORATE and `standing` is "electing". `members_off`:
     those whose host is up without its daemon. `agents_running`, `agents_total`: the daemon's
-    components. `failover`: of this host; None if it has no worker."""
+    components. `failover`: of this host; None if it has no worker. `lease`: what its programs
+    depend on: keepers, leader, paused or none; "" without a worker."""
 
     schema: str = "muster.status/1"
     verdict: str
@@ -194,6 +195,12 @@ class StatusResult(Result, frozen=True, kw_only=True):
     keys_known: bool = True
     members_off: int = 0
     failover: FailoverRow | None = None
+    lease: str = ""
+
+    @property
+    def outlasts_leader(self) -> bool:
+        """Whether this host's programs run on without a leader."""
+        return self.lease in (LeaseState.KEEPERS, LeaseState.PAUSED)
 
     @property
     def gravest(self) -> list[Problem]:
@@ -230,12 +237,19 @@ class StatusResult(Result, frozen=True, kw_only=True):
                 return "The cluster works, but stops if one more voter fails."
             case "DEGRADED":
                 return "The cluster works, but something needs your attention."
+            case "ELECTING" | "NOT QUORATE" if self.outlasts_leader:
+                is_paused = self.lease == LeaseState.PAUSED
+                limit = "failover is paused" if is_paused else "most keepers answer"
+                return (
+                    f"{self.name} has no leader. Its programs run on while {limit}, but agents "
+                    "cannot save, locks lapse, and nothing starts or moves here."
+                )
             case "ELECTING":
                 return "The hosts are choosing a leader. This takes a few seconds."
             case "FOUNDING":
                 return "There is no cluster yet."
         unresponsive = self.voters_total - self.voters_reachable - self.members_off
-        others = "The others cannot go on, either."
+        others = "The others have no quorum, either."
         if unresponsive > self.voters_total // 2:
             others = "If the others still reach each other, they go on, and run its programs."
         return (

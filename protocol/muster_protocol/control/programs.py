@@ -52,6 +52,8 @@ from muster_protocol.programs.records import (
     Wall,
 )
 from muster_protocol.programs.released_reasons import OF_HOST, OF_NOTE, received
+from muster_protocol.programs.terms import Terms
+from muster_protocol.store.leases import EXPIRY_TIMEOUT_S
 from muster_protocol.types import UInt
 
 SecretName = Annotated[str, msgspec.Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]{0,62}\Z")]
@@ -664,18 +666,24 @@ class GpuRow(Result, frozen=True, kw_only=True):
 class FailoverRow(Result, frozen=True, kw_only=True):
     """How long a host may be silent now before its programs start elsewhere. `setting`: its
     `cluster.failover`. `fallback`: a code for why the time is longer than that asks for, or "".
-    `why`: the same in words."""
+    `why`: the same in words. `is_paused`: the time includes a pause of failover, during which only
+    the host itself knows a time in its setting."""
 
     timeout_s: float
     setting: str
     fallback: str = ""
     why: str = ""
+    is_paused: bool = False
 
     @classmethod
-    def of(cls, time: FailoverTime) -> FailoverRow:
+    def of(cls, time: FailoverTime, terms: Terms | None = None) -> FailoverRow:
+        terms = terms or Terms()
+        is_long = terms.timeout_s > EXPIRY_TIMEOUT_S and not terms.pause
+        setting = f"{terms.timeout_s:g}s" if is_long else "default"
         return cls(
             timeout_s=time.timeout_s,
-            setting="fast" if time.is_fast else "default",
+            setting="fast" if time.is_fast else setting,
+            is_paused=bool(terms.pause),
             fallback=time.fallback.value,
             why=FALLBACK_TEXTS[time.fallback],
         )
@@ -683,6 +691,8 @@ class FailoverRow(Result, frozen=True, kw_only=True):
     @property
     def text(self) -> str:
         """Such as "after 2.5 s (fast)"."""
+        if self.is_paused:
+            return "paused"
         if self.why:
             return f"after {self.timeout_s:g} s, because {self.why} (setting: {self.setting})"
         return f"after {self.timeout_s:g} s ({self.setting})"
@@ -708,13 +718,15 @@ class HostRow(Result, frozen=True, kw_only=True):
 
 class ProgramsResult(Result, frozen=True, kw_only=True):
     """`is_held`: the programs come from a backup or a recovered cluster, and none starts before
-    `programs.resume`. `is_store_full`: agents may be unable to start, or to save their states."""
+    `programs.resume`. `is_store_full`: agents may be unable to start, or to save their states.
+    `former_hosts`: those with a lease of the former cluster, which prolongs the hold."""
 
     schema: str = "muster.programs/1"
     is_held: bool
     programs: list[ProgramRow]
     hosts: list[HostRow]
     is_store_full: bool = False
+    former_hosts: list[str] = []
 
 
 class ChoiceRow(Result, frozen=True, kw_only=True):

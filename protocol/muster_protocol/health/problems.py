@@ -205,6 +205,8 @@ GOOD_NEWS: Final[Mapping[str, str]] = {
     "quorum": "the cluster has its quorum again",
     "worker": "{node} runs programs again",
     "failover": "{node} has its usual failover time again",
+    "keeper": "{node} runs its keeper again",
+    "keeper-port": "all hosts reach the keeper of {node} again",
     "outdated": "the {what} of {node} is no longer outdated",
     "check": "the check {what} of {node} is fine again",
     "disk": "the disk {what} of {node} has free space again",

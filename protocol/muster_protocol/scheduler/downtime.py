@@ -31,6 +31,7 @@ from muster_protocol.programs.conditions import (
     serves,
 )
 from muster_protocol.programs.reasons import LOADS, Code, code_of
+from muster_protocol.scheduler.lease_status import overdue_leases, programs_under
 from muster_protocol.scheduler.overview import InstanceView, Overview, program_conditions, unfenced
 from muster_protocol.scheduler.progress_notes import reworded
 from muster_protocol.types import Severity
@@ -107,6 +108,9 @@ class Downtime:
 
 def _explained(problems: Sequence[Problem], overview: Overview) -> Iterator[str]:
     """The programs about which there is an error already."""
+    for lease in overdue_leases(overview):
+        if lease.is_alive:  # they run, but a new leader has no report of them
+            yield from programs_under(overview, lease)
     for problem in problems:
         kind, _, name = problem.key.partition(":")
         if problem.severity is not Severity.ERROR:

@@ -7,7 +7,7 @@ paused or slow, or too few keepers are left to prove its end. Its last reports a
 from __future__ import annotations
 
 import enum
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Final
 
 from msgspec.structs import replace
@@ -97,6 +97,14 @@ def without_stale_reports(overview: Overview) -> Overview:
         return replace(view, state=None, note=str(note), cause=cause_of(note))
 
     return replace(overview, instances=tuple(map(current, overview.instances)))
+
+
+def former_workers(hosts: Iterable[str]) -> tuple[str, str]:
+    """Why these hosts keep a recovered cluster on hold, and what to do."""
+    return (
+        f"nothing starts while a worker of the former cluster runs on {', '.join(sorted(hosts))}",
+        "stop muster-worker there, or let that host rejoin: muster raft recover --help",
+    )
 
 
 def lease_problems(

@@ -28,6 +28,7 @@ from muster_protocol.programs.workloads import is_agent
 from muster_protocol.scheduler.gpus import is_queued
 from muster_protocol.scheduler.instances import CLOCK_SKEW_S, FAILURES_MAX, STABLE_S, has_failed
 from muster_protocol.scheduler.kinds import kind_of
+from muster_protocol.scheduler.lease_status import former_workers
 from muster_protocol.scheduler.overview import (
     DataView,
     InstanceView,
@@ -75,11 +76,7 @@ def problems_of_programs(
         return REBOOT_S if any(name in stopped for name in program.on) else 0.0
 
     if overview.is_held and overview.programs:
-        text = "all programs are on hold"
-        next_step = "muster resume"
-        if any(program.data for program in overview.programs.values()):
-            next_step += "; or on new hosts, which need the volumes: muster restore DIR"
-        return [Problem("programs", "", Severity.ERROR, text, next_step, wall)]
+        return [_of_hold(overview, names, wall)]
     by_subject: dict[str, list[Problem]] = {}
     # A lost change is reported as long as the code runs, so it must hide no other problem.
     lost_changes: dict[str, list[Problem]] = {}
@@ -126,6 +123,17 @@ def problems_of_programs(
     found = (problems or lost_changes.get(subject) for subject, problems in by_subject.items())
     worst = [min(problems, key=most_severe_first) for problems in found if problems]
     return [*worst, *_of_images(overview, wall)]
+
+
+def _of_hold(overview: Overview, names: Mapping[NodeId, str], wall: float) -> Problem:
+    text = "all programs are on hold"
+    next_step = "muster resume"
+    if former := [names.get(node, node[:8]) for node in overview.former_hosts]:
+        reason, next_step = former_workers(former)
+        text += f": {reason}"
+    elif any(program.data for program in overview.programs.values()):
+        next_step += "; or on new hosts, which need the volumes: muster restore DIR"
+    return Problem("programs", "", Severity.ERROR, text, next_step, wall)
 
 
 def _of_images(overview: Overview, wall: float) -> Iterator[Problem]:

@@ -16,6 +16,7 @@ connections of its own, so that a flood of log lines cannot hold up a lease.
     exec       a command in an instance (`exec`)
     files      the daemon sends `VerifyFiles`, the worker `FilesVerified`. A worker that does not
                know this purpose closes the connection
+    status     the worker sends a `WorkerStatus`. `muster status` asks this if no daemon answers
 
 Daemon and worker may have different releases, because an upgrade does not restart the worker. So
 fields are only appended.
@@ -45,7 +46,7 @@ class WorkerHello(msgspec.Struct, frozen=True, array_like=True):
     """The first frame."""
 
     purpose: Literal[
-        "renewals", "logs", "agents", "data", "archives", "scope", "code", "exec", "files"
+        "renewals", "logs", "agents", "data", "archives", "scope", "code", "exec", "files", "status"
     ]
     wants_scope: bool = False
     process: str = ""
@@ -82,6 +83,14 @@ class FilesVerified(msgspec.Struct, frozen=True, array_like=True):
     """`failed`: the owner and the digest of each blob whose files were not found intact."""
 
     failed: tuple[tuple[str, str], ...]
+
+
+class WorkerStatus(msgspec.Struct, frozen=True, array_like=True):
+    """`programs`: those that run, and were not asked to stop. `stop_in_s`: the time until they are,
+    unless a leader answers; None if they need none."""
+
+    programs: tuple[ProgramName, ...]
+    stop_in_s: float | None = None
 
 
 class LogsWanted(msgspec.Struct, frozen=True, array_like=True):
@@ -139,5 +148,6 @@ DATA_STREAMS: Final[Decoder[DataStream]] = Decoder(DataStream)
 VERIFY_FILES: Final[Decoder[VerifyFiles]] = Decoder(VerifyFiles)
 FILES_VERIFIED: Final[Decoder[FilesVerified]] = Decoder(FilesVerified)
 STORED_CODE: Final[Decoder[StoredCode]] = Decoder(StoredCode)
+WORKER_STATUS: Final[Decoder[WorkerStatus]] = Decoder(WorkerStatus)
 LOGS_WANTED: Final[Decoder[LogsWanted]] = Decoder(LogsWanted)
 LOG_LINES: Final[Decoder[LogLines]] = Decoder(LogLines)

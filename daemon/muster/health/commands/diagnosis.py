@@ -30,6 +30,7 @@ from muster.health.doctor.firewall import check_firewall
 from muster.health.doctor.peer_check import Target
 from muster.health.doctor.peer_findings import OF_PEERS, evaluate_peers
 from muster_protocol.control import methods as m
+from muster_protocol.control.failover import LEASE_TEXTS, LeaseState
 from muster_protocol.errors import IdentityError, LocalError, MusterError
 from muster_protocol.health.sign_rules import limits_of
 from muster_protocol.types import Address, parse_address
@@ -41,9 +42,12 @@ TIMEOUT_S: Final = 10.0
 STATUS_TIMEOUT_S: Final = 3.0
 """Time for the first answer. If it takes longer, the daemon's loop is stuck."""
 
+KEEPERS_GRACE_S: Final = 60.0
+"""By this time after a start, a worker has turned to the keepers, or the status says why not."""
+
 INVALID: Final = "the configuration is not valid"
 
-DAEMON_CHECKS: Final = ("status", "applied", "quorum", "release")
+DAEMON_CHECKS: Final = ("status", "applied", "quorum", "release", "keepers")
 """Checks that need a daemon."""
 
 ABSENCE_PROBLEMS: Final = ("member", "stopped", "quorum")
@@ -215,10 +219,24 @@ def _daemon_findings(replies: DaemonReplies, loaded: Loaded | None) -> Iterator[
         passed["status"] = f"{status.verdict}: {status.reason}"
         passed["quorum"] = f"{status.voters_reachable} of {status.voters_total} voters are in reach"
     yield from (ok(check, what) for check, what in passed.items() if check not in reported)
+    if "keepers" not in reported:
+        yield check_keepers(status)
     if replies.upgrade is not None:
         yield check_release(replies.upgrade)
     if loaded is not None and replies.config is not None:
         yield check_applied(replies.config, loaded)
+
+
+def check_keepers(status: m.StatusResult) -> Finding:
+    """Whether this host's programs would outlast the loss of the leader."""
+    if status.failover is None:
+        return ok("keepers", "this host has no worker, so it needs no lease")
+    if status.outlasts_leader:
+        return ok("keepers", f"this host's lease: {LEASE_TEXTS[status.lease]}")
+    if status.lease != LeaseState.LEADER or status.uptime_s < KEEPERS_GRACE_S:
+        return skip("keepers", "this host has no lease from the keepers yet")
+    fix = "run muster-keeper on each voter; after an upgrade, restart muster-worker"
+    return warn("keepers", f"this host's lease is {LEASE_TEXTS[status.lease]}", fix)
 
 
 def check_release(upgrade: m.UpgradeResult) -> Finding:

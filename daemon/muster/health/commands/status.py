@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import sys
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from muster.control.cli.context import Command, Context, Exit
+from muster.control.cli.context import Command, Context, Exit, exit_of, hint_of
 from muster.control.cli.render import Block, Styled, aligned, short, with_fix
 from muster_protocol.units import short_duration
 
@@ -36,13 +37,32 @@ def arguments(parser: Parser) -> None:
 
 
 def run(args: argparse.Namespace, context: Context) -> int:
+    from muster.client.errors import SocketForbidden, TimedOut, Unreachable
+
     if args.watch:
         from muster.control.cli.follow import watch
 
         watch(context, lambda: _status(context), status_view)
-    result = _status(context)
+    try:
+        result = _status(context)
+    except (Unreachable, TimedOut) as error:
+        if isinstance(error, SocketForbidden) or not (programs := _programs_here(context)):
+            raise
+        context.terminal.error(str(error), hint_of(error))
+        context.terminal.note(programs)
+        return exit_of(error)
     context.show(result, status_view)
     return (_STRICT_EXITS if args.strict else _EXITS).get(result.verdict, Exit.OK)
+
+
+def _programs_here(context: Context) -> str:
+    """What still runs on this host, whose daemon does not answer; "" if nothing is known to."""
+    if context.address or sys.platform != "linux":
+        return ""
+    from muster.base.config.paths import client_socket
+    from muster.health.commands.local_worker import still_running
+
+    return still_running(context.socket or client_socket(context.environ), context.environ)
 
 
 def _status(context: Context) -> StatusResult:
@@ -75,10 +95,13 @@ _VERDICTS = {"HEALTHY": "good", "NOT QUORATE": "bad"}
 
 def status_view(result: StatusResult) -> list[Block]:
     """The verdict, its reason and the next command; then the numbers behind it."""
+    from muster_protocol.control.failover import LEASE_TEXTS
+
     fixes = {problem.what: problem.next for problem in result.gravest}
     head = f"{result.word}: {with_fix(result.reason, fixes.pop(result.reason, ''))}"
     blocks: list[Block] = [Styled(head, _VERDICTS.get(result.word, "warn"))]
-    if result.word in ("DEGRADED", "NOT QUORATE"):
+    runs_on = result.word == "ELECTING" and result.outlasts_leader
+    if runs_on or result.word in ("DEGRADED", "NOT QUORATE"):
         blocks.append(result.meaning)
     blocks += [f"also: {with_fix(what, fix)}" for what, fix in fixes.items()]
     seat = "not a voter" if result.role == "member" else result.role
@@ -95,6 +118,7 @@ def status_view(result: StatusResult) -> list[Block]:
                 ("members", f"{result.members_alive} of {result.members_total} alive"),
                 ("quorum", f"{result.voters_reachable} of {result.voters_total} voters in reach"),
                 *([("failover", result.failover.text)] if result.failover else []),
+                *([("lease", LEASE_TEXTS[result.lease])] if result.lease in LEASE_TEXTS else []),
                 ("log", f"committed {result.commit_index}, applied {result.applied_index}"),
                 ("components", f"{result.agents_running} of {result.agents_total} running"),
                 ("keys", str(result.keys) if result.keys_known else "-"),

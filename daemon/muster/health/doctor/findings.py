@@ -36,7 +36,8 @@ class Finding(msgspec.Struct, frozen=True):
 CHECKS: Final = (
     "config", "secret", "control-group", "name", "addresses", "daemon", "port", "state-dir",
     "disk-space", "disk-sync", "wall-clock", "firewall", "status", "applied", "quorum", "release",
-    "tcp", "cluster", "udp", "mtu", "way-back", "clock-skew", "settings", "fast-failover",
+    "keepers", "tcp", "cluster", "udp", "mtu", "way-back", "clock-skew", "settings",
+    "fast-failover",
 )  # fmt: skip
 """All checks, as docs/reference/doctor-checks.md explains them. The findings have this order."""
 
@@ -65,6 +66,8 @@ OF_PROBLEMS: Final = {
     "member": "tcp",
     "stopped": "tcp",
     "packets": "udp",
+    "keeper": "keepers",
+    "keeper-port": "keepers",
     "clock": "clock-skew",
 }
 """The checks that report a problem, by its kind. `status` reports all others."""

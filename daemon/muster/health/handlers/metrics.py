@@ -15,10 +15,12 @@ from muster.control.http import Page, json_page
 from muster.control.requests import bug_notice
 from muster.health.handlers.exposition import Line, exposed, number
 from muster.health.handlers.status import ALL_VERDICTS, status_of
+from muster.health.monitor.own_lease import lease_state
 from muster.health.monitor.problems import problems_of
 from muster.runtime.host import HostState
 from muster.version import __version__
 from muster_protocol.base.wire.membership import MemberState
+from muster_protocol.control.failover import LeaseState
 from muster_protocol.store.quorum import Standing
 from muster_protocol.store.raft.events import Role
 from muster_protocol.types import Severity
@@ -216,6 +218,12 @@ def _programs(
     return samples
 
 
+def _lease(node: HealthHandlerContext) -> Iterable[Sample]:
+    if (present := lease_state(node)) is not None:
+        for state in LeaseState:
+            yield (state.value,), float(state is present)
+
+
 def _conditions(node: HealthHandlerContext) -> Iterable[Sample]:
     for name, condition in node.program_conditions.items():
         for kind in ("serving", "starting", "impaired", "down"):
@@ -349,6 +357,9 @@ FAMILIES: Final = (
     Family("muster_program_call_seconds", False,
            "Median and 99 % of the times of an agent's calls in the last ten minutes.",
            ("program", "quantile"), _call_seconds),
+    Family("muster_worker_lease", False,
+           "1 for what the lease of this host's programs depends on, 0 for the other states.",
+           ("state",), _lease),
     Family("muster_program_condition", False,
            "On the leader: 1 for the condition of each service that should run, 0 for the others.",
            ("program", "condition"), _conditions),

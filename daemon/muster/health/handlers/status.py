@@ -10,11 +10,15 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
+from msgspec.structs import replace
+
+from muster.health.monitor.own_lease import ignored_time, lease_state
 from muster.health.monitor.problems import problems_of
 from muster.membership.member_problems import is_off
 from muster.runtime.host import HostState
 from muster.version import __version__
 from muster_protocol.base.wire.membership import MemberState
+from muster_protocol.control.failover import LeaseState
 from muster_protocol.control.methods import Problem, StatusResult
 from muster_protocol.control.programs import FailoverRow
 from muster_protocol.health.problems import HOST_DOWN_KEYS
@@ -51,8 +55,6 @@ def status_of(node: HealthHandlerContext) -> StatusResult:
     voter = store.voter if store is not None else None
     keys = _keys(voter, node.clock.now())
     supervised = node.supervisor.statistics()
-    hosting = node.worker_link()
-    failover = hosting.failover if hosting is not None else None
     return StatusResult(
         verdict=label,
         reason=verdict.reason if has_no_error else problems[0].text,
@@ -81,8 +83,21 @@ def status_of(node: HealthHandlerContext) -> StatusResult:
         keys=keys or 0,
         keys_known=keys is not None,
         members_off=sum(map(is_off, members)),
-        failover=FailoverRow.of(failover) if failover is not None else None,
+        failover=_failover(node),
+        lease=str(lease_state(node) or ""),
     )
+
+
+def _failover(node: HealthHandlerContext) -> FailoverRow | None:
+    hosting = node.worker_link()
+    if hosting is None or hosting.failover is None:
+        return None
+    row = FailoverRow.of(hosting.failover)
+    if ignored := ignored_time(node):
+        fallback, reason = ignored
+        row = replace(row, fallback=fallback.value, why=reason)
+    is_paused = lease_state(node) is LeaseState.PAUSED
+    return replace(row, setting=node.config.cluster.failover, is_paused=is_paused)
 
 
 def _problem_rows(node: HealthHandlerContext, problems: Sequence[HealthProblem]) -> list[Problem]:

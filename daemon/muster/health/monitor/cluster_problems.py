@@ -14,6 +14,7 @@ from muster.health.monitor.node_problems import (
     is_component_down,
     make_problem,
 )
+from muster.health.monitor.own_lease import pause_problem
 from muster.membership.member_problems import Absence, classify_absence, fix_missing
 from muster.store.requests import NO_VOTER_REACHED
 from muster_protocol.base.wire.membership import PRESENT, MemberState
@@ -51,6 +52,8 @@ CONFLICT_GRACE_S: Final = 60.0
 def cluster_problems(node: HealthContext, reason: Problem | None) -> Iterator[Problem]:
     """The cluster's problems, as this node sees them. `reason`: see `why_no_quorum`."""
     missing = _missing_voters(node)
+    if (pause := pause_problem(node)) is not None:
+        yield pause
     yield from _shared_conflicts(node)
     yield from _shared_capacity(node)
     yield from _of_members(node, {} if reason is None else missing)

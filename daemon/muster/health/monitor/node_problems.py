@@ -9,6 +9,7 @@ from shlex import quote
 from typing import TYPE_CHECKING, Final
 
 from muster.health.doctor.peer_findings import REFUSALS
+from muster.health.monitor.own_lease import ignored_time
 from muster.membership.other_clusters import latest_contact
 from muster.runtime.host import HostState
 from muster_protocol.base.wire.membership import MemberState
@@ -53,6 +54,7 @@ def node_problems(node: HealthContext) -> Iterator[Problem]:
     yield from _of_host(node)
     yield from _of_journal(node)
     yield from _of_failover(node)
+    yield from _of_failover_setting(node)
     yield from _of_installation(node)
     yield from _of_components(node)
     yield from _of_shared(node)
@@ -136,6 +138,15 @@ def _of_failover(node: HealthContext) -> Iterator[Problem]:
         name = node.name
         text = f"a failover from {name} takes {time.timeout_s:g} s: {FALLBACK_TEXTS[time.fallback]}"
         fix = FALLBACK_FIXES.get(time.fallback, "on {name}: muster doctor").format(name=name)
+        yield make_problem(node, "failover", text, fix, severity=Severity.WARNING)
+
+
+def _of_failover_setting(node: HealthContext) -> Iterator[Problem]:
+    """A time that has no effect. A new cluster needs some seconds to raise its version."""
+    if (ignored := ignored_time(node)) and node.clock.now() - node.started_at >= FALLBACK_GRACE_S:
+        fallback, reason = ignored
+        text = f"{node.name} has the default failover time: {reason}"
+        fix = FALLBACK_FIXES[fallback].format(name=node.name)
         yield make_problem(node, "failover", text, fix, severity=Severity.WARNING)
 
 

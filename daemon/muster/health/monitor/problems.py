@@ -21,12 +21,15 @@ import trio
 from muster.health.monitor.bottlenecks import BottleneckProblems
 from muster.health.monitor.capacity import CapacityProblems
 from muster.health.monitor.cluster_problems import cluster_problems, leader_problems, why_no_quorum
+from muster.health.monitor.keepers import KeeperProblems
 from muster.health.monitor.node_problems import make_problem, node_problems
+from muster_protocol.base import features
 from muster_protocol.base.wire.membership import MemberState
 from muster_protocol.health.problem_list import merged
 from muster_protocol.health.problems import Problem
 from muster_protocol.programs.records import DECODERS, DRAINS
 from muster_protocol.scheduler.downtime import Downtime
+from muster_protocol.scheduler.lease_status import lease_problems, without_stale_reports
 from muster_protocol.scheduler.missed_targets import missed_targets
 from muster_protocol.scheduler.overview import Overview, OverviewRequest, program_conditions
 from muster_protocol.scheduler.problems import problems_of_programs
@@ -67,6 +70,7 @@ class SlowProblems:
         self._node = node
         self._bottlenecks = BottleneckProblems(node)
         self._capacity = CapacityProblems(node)
+        self._keepers = KeeperProblems()
         self._programs: tuple[Problem, ...] = ()
         self._others: tuple[Problem, ...] = ()
         self._led_at = -math.inf
@@ -100,10 +104,11 @@ class SlowProblems:
         if scheduler is not None and store and store.leads():
             overview = await scheduler.overview(OverviewRequest())
             if overview.is_leader:
-                self._programs = tuple(self._of_overview(overview))
+                self._programs = tuple(self._of_overview(without_stale_reports(overview)))
                 self._led_at = now
         else:
             self._node.program_conditions = {}
+            self._keepers = KeeperProblems()
             if standing is not Standing.ELECTING:
                 self._downtime = Downtime(was_blind=standing is not Standing.QUORATE)
             is_reported = now - self._led_at > HANDOVER_S  # by the next leader
@@ -126,10 +131,23 @@ class SlowProblems:
             *missed_targets(overview, self._known(), wall=wall),
             *route_problems(overview, self._known(), wall=wall),
             *self._capacity.read(overview),
+            *self._of_leases(overview),
             *self._drained(overview),
             *self._node.blob_problems,
         )
         return self._downtime.escalated(problems, overview, now=clock.now(), wall=wall)
+
+    def _of_leases(self, overview: Overview) -> Iterator[Problem]:
+        node = self._node
+        store = node.store()
+        if store is None or not features.KEEPERS.in_cluster(node.cluster_version()):
+            return
+        now = node.clock.now()
+        wall = node.clock.wall()
+        present = [node.me, *(member.id for member in node.others())]
+        yield from lease_problems(overview, node.names(), present, wall=wall)
+        voters = store.evidence().voters
+        yield from self._keepers.read(overview.leases, node.members(), voters, now=now, wall=wall)
 
     def _known(self) -> dict[str, Problem]:
         """The problems so far, by key. A new leader goes on from those of its predecessor."""

@@ -59,8 +59,8 @@ def arguments(parser: Parser) -> None:
     )
     parser.add_argument(
         "--failover",
-        choices=("default", "fast"),
-        help="set cluster.failover in the nodes' settings (default: that of DIR)",
+        metavar="TIME",
+        help="set cluster.failover: default, fast, or a time such as 90s (default: that of DIR)",
     )
     modes = parser.add_mutually_exclusive_group()
     modes.add_argument(
@@ -106,7 +106,13 @@ def run(args: argparse.Namespace, context: Context) -> int:
     if args.failover and args.tour:
         raise UsageError("--tour runs no programs: leave out --failover")
     from muster.node.commands import dev_cluster  # the verbs and --help do without it
+    from muster_protocol.programs.failover import timeout_of
 
+    if args.failover is not None and timeout_of(args.failover) is None:
+        expected = "default, fast, or a time from 10s to 1h"
+        raise UsageError(f"--failover {args.failover}: expected {expected}")
+    if args.demo and args.failover not in (None, "default", "fast"):
+        raise UsageError("--demo does not wait for a slow failover: use default or fast")
     return dev_cluster.run(args)
 
 

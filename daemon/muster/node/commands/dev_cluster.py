@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Final
 from muster.base.config.text_files import parse_toml
 from muster.base.linux import memfd_create
 from muster.client.blocking import Client
+from muster.entry_points import KEEPER
 from muster.node.commands.demo import Demo
 from muster.node.commands.dev_control import NETWORK, Server, claim
 from muster.node.commands.dev_hosts import Hosts, is_dead
@@ -220,6 +221,8 @@ def _start_dead(dead: list[Path]) -> int:
             stack.callback(process.terminate)
             return process
 
+        for config in dead:
+            start(KEEPER, config)
         hosts = {config: (start(DAEMON, config), start(WORKER, config)) for config in dead}
         names = ", ".join(config.parent.name for config in dead)
         print(f"started again: {names}        this command stays, and Ctrl-C stops them")

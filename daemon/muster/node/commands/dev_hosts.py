@@ -78,7 +78,7 @@ class Hosts:
             node.query(lambda client: client.programs.list()) for node in self._cluster.running()
         )
         listed = next(filter(None, replies), None)
-        if listed is None:  # without a quorum, no lease is renewed
+        if listed is None:  # without a quorum, their stop timeouts are not known
             return
         stops_s = (row.program.task.stop_within_s for row in listed.programs if row.program)
         timeout_s = max(stops_s, default=0.0) + EXIT_TIMEOUT_S

@@ -159,8 +159,8 @@ def _programs_here(count: int) -> list[Block]:
         return []
     run = "1 program runs" if count == 1 else f"{count} programs run"
     return [
-        f"{run} here, and a restart of musterd does not stop them. If it is away for more",
-        "than 6 s, or if the host reboots, they move to other hosts: see muster drain",
+        f"{run} here, and a restart of musterd does not stop them. If it stays away for",
+        "about 30 s, or if the host reboots, they move to other hosts: see muster drain",
     ]
 
 

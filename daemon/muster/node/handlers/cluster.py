@@ -15,6 +15,7 @@ from muster.blobs.handlers.maintenance import why_blobs_need
 from muster.control.requests import Audit, Caller, Handlers
 from muster.health.handlers.status import status_of
 from muster.health.monitor.cluster_problems import absence_of, why_no_quorum
+from muster.health.monitor.own_lease import lease_state
 from muster.node.ports import Ports
 from muster.runtime.directives import Invoke
 from muster.store.handlers.partitions import observe_partition
@@ -25,6 +26,7 @@ from muster_protocol.base.wire.membership import MemberState
 from muster_protocol.base.wire.raft import SeatRequest
 from muster_protocol.control import methods as m
 from muster_protocol.control.connection import PROTOCOL_MAJOR, PROTOCOL_MINOR
+from muster_protocol.control.failover import LeaseState
 from muster_protocol.control.store import PartitionResult
 from muster_protocol.errors import OutcomeUnknown, Refused, UsageError
 from muster_protocol.membership.member import MemberView
@@ -79,6 +81,11 @@ class ClusterHandlers(Handlers[Ports]):
         if not (is_alone or params.force) and (reason := await why_blobs_need(self._node, me)):
             fix = f"first muster drain {self._node.name}, or use --force"
             raise Refused("conflict", f"{reason}: {fix}")
+        hosting = self._node.worker_link()
+        has_programs = hosting is not None and bool(hosting.states)
+        if has_programs and not params.force and lease_state(self._node) is LeaseState.PAUSED:
+            reason = "failover is paused, so this host's programs would not start elsewhere"
+            raise Refused("conflict", f"{reason}: first muster failover resume, or use --force")
         shared = None if is_alone or params.force else self._node.shared_data()
         if shared is not None and (lost := await shared.hand_over(SHARED_HAND_OVER_TIMEOUT_S)):
             what = "change" if lost == 1 else f"{lost} changes"

@@ -391,7 +391,7 @@ def _undrain(args: argparse.Namespace, context: Context) -> int:
 
 FENCE_EXAMPLES = """
 muster fence                   # the unresponsive hosts, and which programs wait for them
-muster fence --confirmed n3    # you have switched n3 off: its programs start elsewhere
+muster fence --confirmed n3    # you have switched n3 off: its programs move, also in a pause
 """
 
 

@@ -162,6 +162,10 @@ VOLUMES_WAIT = (
     "a program whose volume is on none of these hosts waits: muster restore DIR brings back all "
     "volumes of a backup, and muster data import NAME FILE one"
 )
+YOUR_WORD = (
+    "with this command, you confirm that each old host that cannot be reached is off, or runs no "
+    "muster-worker: its programs do not stop just because musterd does"
+)
 MAY_REPEAT = (
     "what the old cluster has done since this state may run again: jobs, queued jobs and planned "
     "actions, also those without retries, of"
@@ -189,6 +193,7 @@ def _resume(args: argparse.Namespace, context: Context) -> int:
     if args.names:
         return _hold(args, context, is_held=False)
     from muster.scheduler.commands.volume_status import data_of, replicas_text
+    from muster_protocol.scheduler.lease_status import former_workers
 
     context.require("programs.resume")
     listed = context.client.programs.list()
@@ -203,6 +208,10 @@ def _resume(args: argparse.Namespace, context: Context) -> int:
     repeatable = [name for name, task in programs if task.once or is_agent(task)]
     if listed.is_held and repeatable:
         context.terminal.note(f"{MAY_REPEAT} {', '.join(repeatable)}")
+    if listed.is_held:
+        context.terminal.note(YOUR_WORD)
+    if listed.former_hosts:
+        context.terminal.note("; ".join(former_workers(listed.former_hosts)))
     if rows and not args.yes and not context.is_confirmed("Start all programs?"):
         return Exit.FAILED
     result = context.client.programs.resume()

@@ -76,6 +76,10 @@ def programs(result: ProgramsResult) -> list[Block]:
         if any(row.program is not None and row.program.data for row in result.programs):
             how += "; or on new hosts, which need the volumes: muster restore DIR"
         held = [Styled(f"ON HOLD: {reason}; {how}", "warn")]
+    if result.former_hosts:
+        from muster_protocol.scheduler.lease_status import former_workers
+
+        held.append(Styled("; ".join(former_workers(result.former_hosts)), "warn"))
     if result.is_store_full:
         held.append(Styled("the store is full, so agents may stand still: muster status", "warn"))
     if not result.programs:

@@ -40,6 +40,7 @@ from muster_protocol.programs.records import Allocation, InstanceEnd, Program
 from muster_protocol.programs.schedule import next_run, why_never
 from muster_protocol.programs.wording import say
 from muster_protocol.scheduler.instances import is_over, may_move
+from muster_protocol.scheduler.lease_status import overdue_leases, overdue_note
 from muster_protocol.scheduler.missed_targets import scores_of
 from muster_protocol.scheduler.overview import (
     DataView,
@@ -102,6 +103,8 @@ class ProgramRows:
             self._instances[instance.name].append(instance)
         self._leaving = frozenset(overview.leaving)
         self._gpus_in_use = gpus_in_use(overview)
+        self._terms = {each.node: each.terms for each in overview.leases}
+        self._overdue = {each.session: each for each in overdue_leases(overview)}
         self._names = node.names()
         self._members = {member.id: member for member in node.members()}
         self._wall = node.clock.wall()
@@ -116,6 +119,7 @@ class ProgramRows:
         return ProgramsResult(
             is_held=self._overview.is_held,
             is_store_full=self._overview.is_store_full,
+            former_hosts=sorted(map(self._name, self._overview.former_hosts)),
             programs=[self.program(name, key) for name in sorted(names) if only in ("", name)],
             hosts=[
                 self._host_row(host)
@@ -133,7 +137,7 @@ class ProgramRows:
             cores=host.cores,
             gpus=[GpuRow(**asdict(gpu)) for gpu in host.gpus],
             gpus_in_use=self._gpus_in_use[host.node],
-            failover=FailoverRow.of(host.failover),
+            failover=FailoverRow.of(host.failover, self._terms.get(host.node)),
         )
         if host.shortage is None:
             return row
@@ -180,7 +184,7 @@ class ProgramRows:
             cause=cause_of(note),
             is_refused=is_known and not fitting,
             failover={
-                self._name(host.node): FailoverRow.of(host.failover)
+                self._name(host.node): FailoverRow.of(host.failover, self._terms.get(host.node))
                 for host in self._overview.hosts
                 if any(each.allocation.node == host.node for each in instances)
             },
@@ -307,7 +311,11 @@ class ProgramRows:
         condition = view.condition(program, self._wall)
         node = NodeId(allocation.node) if view.epoch else NodeId("")
         member = self._members.get(node)
-        if member is not None and member.state not in PRESENT:
+        if (lease := self._overdue.get(allocation.session)) is not None:
+            problem = overdue_note(lease)
+            condition = Down.of(problem)
+            state = state if lease.is_alive and view.state is not None else "waiting"
+        elif member is not None and member.state not in PRESENT:
             problem = say(Code.UNRESPONSIVE)
             condition = Down.of(problem)
             state = "waiting" if view.state is None else state
@@ -316,6 +324,7 @@ class ProgramRows:
         is_unresponsive = code_of(problem) is Code.UNRESPONSIVE
         final_note = "" if is_unresponsive else final_snapshot_note(self._overview, view)
         note: Reason = "" if is_idle else Plain(final_note) or view.reason or problem
+        note = note if lease is None else problem
         if state == "scheduled" and program and program.at_boot and not program.is_paused:
             note = Plain(f"it runs after the next boot of {self._name(NodeId(view.slot))}")
         code = code_of(note)

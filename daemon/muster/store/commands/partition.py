@@ -179,9 +179,10 @@ muster partition resolve --keep web1 --off web2       # the same in a script
 """
 
 RESOLVE_HELP = """
-Use it if half of the voters cannot be brought back soon. Switch them off first: if somebody does
-the same on the other half, two clusters write, and nobody can merge them. Stop the daemon of this
-host, too. Of each other host that stays, give what it has: stop its daemon there, and run
+Use it if half of the voters cannot be brought back soon. Switch them off first: their programs may
+run on without musterd. And if somebody does the same on the other half, two clusters write, and
+nobody can merge them. Stop the daemon of this host, too.
+Of each other host that stays, give what it has: stop its daemon there, and run
 muster raft recover --inspect --json > web2.json
 
 Exit codes: as those of muster raft recover; 8 also if a host that must be off answers.

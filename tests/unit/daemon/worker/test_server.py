@@ -25,7 +25,7 @@ from muster_protocol.limits import FRAME_BYTES_MAX
 from muster_protocol.programs.exchange import HostFacts, HostLoad, Poke, WorkerRenewal
 from muster_protocol.programs.failover import DaemonNotice
 from muster_protocol.types import NodeId
-from muster_protocol.worker.messages import DataStream, WorkerHello
+from muster_protocol.worker.messages import DataStream, WorkerHello, WorkerStatus
 
 RENEW = WorkerRenewal(1, "1" * 32, True, HostFacts("boot"), HostLoad())
 
@@ -63,6 +63,7 @@ class Talk:
             serve_volume=self.give_data,
             serve_archive=self.give_data,
             serve_code=self.give_data,
+            status=lambda: WorkerStatus(("web",)),
             serve_exec=self.give_data,
             serve_files=self.give_data,
         )
