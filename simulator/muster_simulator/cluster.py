@@ -28,6 +28,7 @@ from muster_protocol.errors import MusterError, OutcomeUnknown, Refused, UsageEr
 from muster_protocol.limits import VOTERS_MAX
 from muster_protocol.membership.member import MemberView
 from muster_protocol.types import Address, NodeId, Severity
+from muster_simulator.keepers import KeptWorkers
 from muster_simulator.network import Link, SimFabric
 from muster_simulator.workers import NodeWorkers
 from muster_simulator.world import SimHost
@@ -162,9 +163,10 @@ class SimCluster:
         self.nodes = [SimNode(number, host) for number, host in enumerate(hosts, start=1)]
         self.workers: NodeWorkers | None = None
 
-    def add_workers(self, rng: random.Random) -> NodeWorkers:
+    def add_workers(self, rng: random.Random, *, has_keepers: bool = False) -> NodeWorkers:
         """Let every host run programs. Call this before `start`."""
-        self.workers = NodeWorkers(self.nodes, self.fabric, self._nursery, rng)
+        workers = KeptWorkers if has_keepers else NodeWorkers
+        self.workers = workers(self.nodes, self.fabric, self._nursery, rng)
         return self.workers
 
     # --- processes ----------------------------------------------------------------------------

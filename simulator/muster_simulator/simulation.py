@@ -175,6 +175,8 @@ class SimulationPlan(msgspec.Struct, frozen=True, kw_only=True):
     programs: Annotated[int, msgspec.Meta(ge=0, le=PROGRAMS_MAX)] = 0
     """How many programs an operator declares and changes. With 0, no host has a worker."""
     is_failover_fast: bool = False
+    has_keepers: bool = True
+    """Without keepers, the leader grants the leases of the workers."""
 
     workload: Workload = Workload()
     faults: tuple[Timed, ...] = ()
@@ -304,7 +306,8 @@ class Simulation:
             clients = self._clients(cluster, watch)
             operator = None
             if plan.programs:
-                workers = cluster.add_workers(self._entropy.stream("workers"))
+                rng = self._entropy.stream("workers")
+                workers = cluster.add_workers(rng, has_keepers=plan.has_keepers)
                 rng = self._entropy.stream("operator")
                 operator = ProgramOperator(cluster, workers, rng, programs=plan.programs)
             load = plan.workload

@@ -308,6 +308,9 @@ CLOCKS_PPM: Final = (0.0, 100.0, 1_000.0)
 PROGRAMS_FRACTION: Final = 0.3
 """The fraction of runs in which hosts run programs."""
 
+KEEPERS_FRACTION: Final = 0.7
+"""The fraction of those runs in which keepers grant the leases."""
+
 WITNESS_FRACTION: Final = 0.15
 """The fraction of runs with a witness, among those with at least three nodes."""
 
@@ -380,12 +383,14 @@ def generate_plan(
     is_failover_fast = programs > 0 and SeededEntropy(seed).stream("failover").random() < 0.5
     if is_failover_fast:
         later_kinds.append("fast failover")
+    has_keepers = SeededEntropy(seed).stream("keepers").random() < KEEPERS_FRACTION
     return SimulationPlan(
         seed=seed,
         name="swarm: " + ", ".join([*kinds, *later_kinds]),
         clock_ppm=clock_ppm,
         programs=programs,
         is_failover_fast=is_failover_fast,
+        has_keepers=has_keepers,
         nodes=size,
         witness=witness,
         for_s=for_s,

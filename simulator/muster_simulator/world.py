@@ -217,6 +217,8 @@ class SimHost:
         """The durations of work outside the event loop, for all processes: see `SimOffload`."""
         self.signs = SimSigns(self.clock)
         """The host's vital signs, which outlive a process, too."""
+        self.configure_keeper: Callable[[bytes], None] | None = None
+        """None on a host without a keeper."""
         self._fabric = fabric
         self._seed = f"{seed}/{ip}"
         self._boots = 0
@@ -237,6 +239,7 @@ class SimHost:
             syncer=SimSyncer(offload),
             vitals=SimVitals(self.clock),
             signs=self.signs,
+            configure_keeper=self.configure_keeper,
         )
         return self.world
 

@@ -272,7 +272,8 @@ class FailoverCluster(ProgramCluster):
             return
         session = host.machine.session
         entry = self.stored().sessions.get(session)
-        is_long = host.timer_at > host.boot(self.heap.now) + exchange.LEASE_S + 1e-6
+        length_s = entry.record.terms.length_s if entry else exchange.LEASE_S
+        is_long = host.timer_at > host.boot(self.heap.now) + length_s + 1e-6
         if is_long and entry and not (entry.record.extension.is_wanted or self.stored().is_held):
             raise Violated("extension", f"{session[:8]} has none in the store")
         promises = self._promises[session] = [

@@ -79,12 +79,27 @@ class FailoverRun(ProgramsRun):
     def __init__(self, options: ProgramsOptions) -> None:
         super().__init__(options)
         cluster = self.cluster
+        for host in cluster.hosts:  # each is the observer of others, so both errors are as likely
+            host.rate = 1 + options.drift * self._rng.choice((-1, 1))
         self._victim = self._host()
-        faults: Mapping[str, Callable[[WorkerHost], None]] = {
+        faults = self._fault_table()
+        self._host_faults = [faults[kind] for kind in options.faults]
+        self._units = 0
+        cluster.failing = 0.0
+        cluster.poll_interval_s = 1.0  # each renewal and each proof brings a decision, too
+        cluster.packet_loss = self._rng.choice((0.0, 0.0, 0.05))
+        for host in cluster.hosts:
+            cluster.notify(host, is_fast=self._rng.random() < 0.9)
+
+    def _make_cluster(self, **options: Any) -> FailoverCluster:
+        return FailoverCluster(self._rng, **options)
+
+    def _fault_table(self) -> Mapping[str, Callable[[WorkerHost], None]]:
+        return {
             "elect": lambda _: self._elect(),
             "isolate": lambda host: self._cut(host, self._for_s()),
             "one-way": lambda host: self._cut_paths([(host, self._host())]),
-            "deaf": lambda host: self._cut_paths([(each, host) for each in cluster.hosts]),
+            "deaf": lambda host: self._cut_paths([(each, host) for each in self.cluster.hosts]),
             "power-cut": self._power_cut,
             "hang": self._hang,
             "suspend": lambda _: self._sleep(is_paused=False),
@@ -98,19 +113,6 @@ class FailoverRun(ProgramsRun):
             "slow-packets": lambda _: self._slow_packets(),
             "unit": self._start_unit,
         }
-        self._host_faults = [faults[kind] for kind in options.faults]
-        self._units = 0
-        cluster.failing = 0.0
-        cluster.poll_interval_s = 1.0  # each renewal and each proof brings a decision, too
-        cluster.packet_loss = self._rng.choice((0.0, 0.0, 0.05))
-        for host in cluster.hosts:
-            cluster.notify(host, is_fast=self._rng.random() < 0.9)
-
-    def _make_cluster(self, **options: Any) -> FailoverCluster:
-        cluster = FailoverCluster(self._rng, **options)
-        for host in cluster.hosts:  # each is the observer of others, so both errors are as likely
-            host.rate = 1 + self._options.drift * self._rng.choice((-1, 1))
-        return cluster
 
     def _heal(self) -> None:
         self.cluster.cut = {}

@@ -321,12 +321,18 @@ class ProgramCluster(WorkerHosts):
         """A renewal arrives at a leader, which asks its followers whether it still leads."""
         if self.heap.now >= leader.ends_at:
             return
-        if not leader.director.worker_sessions.receive(
-            host.node, renew, self.heap.now * leader.rate
-        ):
+        sessions = leader.director.worker_sessions
+        worker = sessions.workers.get(renew.session)
+        is_news = worker is None or self._is_news(worker.renew, renew)
+        if not sessions.receive(host.node, renew, self.heap.now * leader.rate):
             return
-        self._decide(leader)
+        if is_news:
+            self._decide(leader)
         self.confirm(leader, self._answer, leader, host, machine, renew)
+
+    def _is_news(self, _before: exchange.WorkerRenewal, _renew: exchange.WorkerRenewal) -> bool:
+        """Whether the leader decides at once after this renewal."""
+        return True
 
     def confirm(self, leader: Leader, action: Callable[..., object], *args: Any) -> None:
         """A majority confirms the leader, unless there is a newer one. Then do `action`."""
@@ -349,6 +355,11 @@ class ProgramCluster(WorkerHosts):
     ) -> None:
         if self.heap.now >= leader.ends_at:
             return
+        reply = self._reply(leader, renew)
+        if reply is not None and self.reaches(leader.host, host):
+            self.later(host, self._deliver, host, machine, reply)
+
+    def _reply(self, leader: Leader, renew: exchange.WorkerRenewal) -> exchange.RenewalReply | None:
         now = self.heap.now * leader.rate
         reply = leader.director.answer(renew, leader.stored, now=now)
         if reply is not None and not reply.is_closed:
@@ -359,8 +370,7 @@ class ProgramCluster(WorkerHosts):
             self._equal_orders.check(full, worker.states)
             version = self.registry.version
             reply = worker.sent_orders.shortened(reply, renew, cluster_version=version)
-        if reply is not None and self.reaches(leader.host, host):
-            self.later(host, self._deliver, host, machine, reply)
+        return reply
 
     def _check_open(self, leader: Leader, session: str) -> None:
         """A leader must not prolong a session that it closes. The worker's own rules hide this

@@ -109,6 +109,11 @@ class VolumesCluster(VolumeHosts, ProgramCluster):
         return result
 
     def _launch(self, host: WorkerHost, machine: WorkerMachine, effect: Launch) -> None:
+        if effect.run.task.data:
+            self._check_start(host, effect)
+        super()._launch(host, machine, effect)
+
+    def _check_start(self, host: WorkerHost, effect: Launch) -> None:
         name = effect.run.name
         origin = self._origins[effect.run.epoch]
         volume = self.disks[host.node].get(name, SimVolume())
@@ -122,7 +127,6 @@ class VolumesCluster(VolumeHosts, ProgramCluster):
         self._began = volume.writes, len(times)
         if (self._stored() | self.gone) + 1 != 1 << len(times):
             raise Violated("data", f"a write of {name} is on no disk at {self.heap.now:.1f}")
-        super()._launch(host, machine, effect)
 
     def _why_wrong(self, name: str, origin: Origin, volume: SimVolume, missing: int) -> str:
         """`volume`: the volume with which the program starts. `missing`: the writes that it

@@ -167,12 +167,15 @@ class WorkerHosts(abc.ABC):
         if host.machine is not machine or host.is_asleep:
             return
         now = host.boot(self.heap.now)
-        for effect in machine.handle(event, now=now):
+        for effect in self._handle(host, machine, event):
             self._do(host, machine, effect)
         host.serial += 1
         if machine.deadline is not None:
             wait_s = max(0.001, (machine.deadline - now) / host.rate)
             self.heap.at(wait_s, self._deadline, host, machine, host.serial)
+
+    def _handle(self, host: WorkerHost, machine: WorkerMachine, event: Any) -> tuple[Effect, ...]:
+        return machine.handle(event, now=host.boot(self.heap.now))
 
     def _deadline(self, host: WorkerHost, machine: WorkerMachine, serial: int) -> None:
         if host.serial == serial:

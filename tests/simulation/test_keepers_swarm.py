@@ -1,0 +1,14 @@
+"""Random runs of hosts whose leases keepers grant. `make sim ONLY=keepers` runs more."""
+
+from __future__ import annotations
+
+import pytest
+
+from muster_simulator.machines.keepers_swarm import KeepersRun, generate_options
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.mark.parametrize("seed", range(1, 13))
+def test_a_random_run_holds(seed: int) -> None:
+    KeepersRun(generate_options(seed)).run()
