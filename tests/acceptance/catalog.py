@@ -72,6 +72,13 @@ TESTS: Final = {
         True,
         ("iproute2", "debootstrap", "systemd-container", "e2fsprogs", "mount"),
     ),
+    "outages": Acceptance(
+        "--short --clusters 1",
+        True,
+        ("iproute2", "debootstrap", "systemd-container", "e2fsprogs", "mount"),
+        is_by_name=True,
+        needs_quiet=True,
+    ),
     "health": Acceptance(
         "--fast --only clock,packets,cpu",
         True,
