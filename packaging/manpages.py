@@ -1,6 +1,6 @@
 """The manual pages, from what they describe. deb.py puts them into the package.
 
-muster(1), musterd(8) and muster-api(8) come from the parsers of the programs and the tables of
+muster(1) and the pages of section 8 come from the parsers of the programs and the tables of
 docs/reference/exit-codes.md, muster.toml(5) from configs/example.toml. So there is no second text
 that could become untrue.
 """
@@ -17,6 +17,7 @@ from muster import __version__
 from muster.api.arguments import argument_parser as api_parser
 from muster.control.cli.catalog import COMMANDS, EXAMPLES
 from muster.control.cli.main import command_of, complete_parser
+from muster.keeper.main import argument_parser as keeper_parser
 from muster.node.arguments import argument_parser
 
 FILES: Final = (
@@ -32,6 +33,7 @@ def pages() -> dict[str, str]:
     made = {
         "muster.1": _muster(),
         "musterd.8": _musterd(),
+        "muster-keeper.8": _keeper(),
         "muster-api.8": _api(),
         "muster.toml.5": _toml(),
     }
@@ -146,7 +148,23 @@ def _musterd() -> Iterator[str]:
     yield ".SH EXIT STATUS"
     yield from _exit_codes("## `musterd`")
     yield from _files()
-    yield from (".SH SEE ALSO", "muster(1), muster.toml(5), systemctl(1)")
+    yield from (".SH SEE ALSO", "muster(1), muster-keeper(8), muster.toml(5), systemctl(1)")
+
+
+def _keeper() -> Iterator[str]:
+    parser = keeper_parser()
+    yield from _head("muster-keeper", 8, "grant the leases of a muster cluster's programs")
+    yield from (".SH SYNOPSIS", f"{_bold('muster-keeper')} [\\fIOPTION\\fR ...]", ".SH DESCRIPTION")
+    yield _text(
+        f"{parser.description} musterd.service starts it, and upgrades leave it running. It "
+        "listens on the UDP port node.keeper_port, which is 7416 by default. To list the leases:"
+    )
+    yield from _example("muster failover")
+    yield ".SH OPTIONS"
+    yield from _options(options(parser))
+    yield ".SH FILES"
+    yield from _item("/run/muster/muster.keeper", "its identity, port and keys, from musterd")
+    yield from (".SH SEE ALSO", "muster(1), musterd(8), muster.toml(5)")
 
 
 def _api() -> Iterator[str]:

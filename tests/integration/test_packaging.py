@@ -293,7 +293,9 @@ def test_the_manual_pages_describe_every_command_option_and_setting(
 
 @pytest.mark.integration
 @pytest.mark.skipif(shutil.which("groff") is None, reason="needs groff: apt-get install groff-base")
-@pytest.mark.parametrize("page", ["muster.1", "musterd.8", "muster-api.8", "muster.toml.5"])
+@pytest.mark.parametrize(
+    "page", ["muster.1", "musterd.8", "muster-keeper.8", "muster-api.8", "muster.toml.5"]
+)
 def test_a_manual_page_is_formatted_without_a_warning(
     page: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

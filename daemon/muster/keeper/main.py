@@ -34,14 +34,14 @@ START_POLL_INTERVAL_S: Final = 0.25
 def main(argv: Sequence[str] | None = None) -> int:
     """Serve until a signal comes. There is nothing to save."""
     exit_without_linux("muster-keeper")
-    arguments = _parser().parse_args(argv)
+    arguments = argument_parser().parse_args(argv)
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: sys.exit(0))
     control_socket = arguments.socket or paths.daemon_socket(os.environ, uid=os.geteuid())
     _Server(paths.keeper_file({}, control_socket)).run()
 
 
-def _parser() -> argparse.ArgumentParser:
+def argument_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="muster-keeper",
         description="Grants the leases under which programs run, also while musterd does not work.",

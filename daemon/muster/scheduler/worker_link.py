@@ -62,7 +62,7 @@ from muster_protocol.programs.listings import Receipt
 from muster_protocol.programs.terms import KeeperNotice
 from muster_protocol.scheduler.overview import OVERVIEWS, Overview, OverviewRequest
 from muster_protocol.store.quorum import Standing
-from muster_protocol.types import Address, NodeId, Severity
+from muster_protocol.types import NO_CLUSTER, Address, NodeId, Severity
 from muster_protocol.worker.messages import (
     LOG_LINES,
     LOGS_WANTED,
@@ -139,6 +139,7 @@ class WorkerLink(Agent):
         self._relay: RenewalRelay | None = None
         """None without a worker."""
         self._is_restarting = False
+        self._has_left = False
         self.fell_back_at = clock.now()
         """When this host last had the failover time that its setting asks for."""
         self._began = clock.now()
@@ -192,7 +193,7 @@ class WorkerLink(Agent):
 
     async def prepare_stop(self, *, is_restart: bool) -> None:
         """Wait until no short lease depends on this daemon. Before a restart, also wait until the
-        lease of this host is extended."""
+        lease of this host is extended. A host that leaves the cluster gives its lease up."""
         self.heartbeats.is_stopping = True
         self._is_restarting = is_restart
         if self.renewal is not None:
@@ -202,6 +203,9 @@ class WorkerLink(Agent):
                 now=self.clock.now()
             ):
                 await self.clock.sleep(PREPARE_STOP_POLL_INTERVAL_S)
+        if not is_restart:
+            self._has_left = True
+            self._configure_worker()
 
     def _holds_up_stop(self) -> bool:
         renew = self.renewal
@@ -477,6 +481,8 @@ class WorkerLink(Agent):
             return
         timeout_s = timeout_of(self._node.config.cluster.failover)
         assert timeout_s is not None
+        if self._has_left:  # the keepers would grant its lease for ever
+            settings = msgspec.structs.replace(settings, cluster=NO_CLUSTER)
         notice = KeeperNotice(settings, timeout_s)
         now = self.clock.now()
         if notice != self._configured or now >= self._configured_at + NOTICE_INTERVAL_S:
