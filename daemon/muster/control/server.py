@@ -165,11 +165,12 @@ class ControlServer:
         """Check the deadlines, the logins and the sockets' files. Runs once in
         `CHECK_INTERVAL_S`."""
         now = self._clock.now()
+        self._service.writes.check()
         for connection in tuple(self._service.connections):
             if now >= connection.deadline:
                 connection.time_out()
             elif connection.is_open:
-                connection.writes.check()
+                connection.check_writes()
                 connection.check_login()
         for door, listener in tuple(self._listeners.items()):
             self._service.poller.watch(listener.fileno(), reads=True)
