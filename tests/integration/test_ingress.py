@@ -24,6 +24,7 @@ from muster.node.commands.local_cluster import wait_for
 from muster_protocol.programs.exchange import EXPIRY_TIMEOUT_S
 from muster_protocol.programs.ingress import HEALTH_PATH, IngressReport
 from testkit.chains import write_chain
+from testkit.leases import is_kept
 from testkit.routed_sites import HTTP_PORT, TIMEOUT_S, WEB_SITE, Sites, self_signed
 
 pytestmark = [
@@ -127,6 +128,7 @@ def test_visitors_notice_nothing_without_a_leader_or_a_daemon(make_cluster):
         children = psutil.Process(first.worker.pid).children(recursive=True)
         return {each.name(): each for each in children}
 
+    wait_for(lambda: all(map(is_kept, sites.cluster.nodes)), TIMEOUT_S, "no keepers")
     wait_for(look_up, TIMEOUT_S, "shop has no address")
     with sites.posting("shop.test") as answers:
         second.kill()
@@ -168,6 +170,7 @@ def test_a_dead_host_that_stays_listed_fails_no_request(make_cluster):
     wait_for(lambda: sites.request("shop.test")["node"] == "n2", TIMEOUT_S, "n2 gets no request")
     children = psutil.Process(second.worker.pid).children(recursive=True)
     (server,) = (each for each in children if each.cmdline()[1:2] == [str(WEB_SITE)])
+    wait_for(lambda: all(map(is_kept, sites.cluster.nodes)), TIMEOUT_S, "no keepers")
     second.kill()
     with ThreadPoolExecutor(12) as pool:
         list(pool.map(sites.request, ["shop.test"] * 24))  # this leaves idle connections
