@@ -116,6 +116,7 @@ nav:
       - Backup: docs/operating/backup.md
       - Network partitions: docs/operating/network-partitions.md
       - Recovery: docs/operating/recovery.md
+      - Outages: docs/operating/outages.md
       - Fast failover: docs/operating/fast-failover.md
       - Fencing: docs/operating/fencing.md
       - Cluster secret: docs/operating/cluster-secret.md

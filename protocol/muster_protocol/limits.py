@@ -134,3 +134,6 @@ TOKEN_CHARACTERS_MAX: Final = 256
 TOKEN_LIFETIME_S: Final = 90 * 86_400.0
 TOKEN_LIFETIME_S_MAX: Final = 3_660 * 86_400.0
 """The default lifetime of a token, and the longest: ten years."""
+
+PAUSE_MAX_S: Final = 86_400.0
+"""The longest pause of failover. One that somebody has forgotten must end."""

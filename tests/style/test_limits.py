@@ -92,6 +92,11 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
         "kill": [leases.KILL_S],
         "lease expiry": [leases.LEASE_S],
         "restart": [leases.EXPIRY_TIMEOUT_S],
+        "restart time in `cluster.failover`": [leases.EXPIRY_TIMEOUT_S, failover.TIMEOUT_MAX_S,
+                                               leases.LEASE_S - leases.ASK_TO_STOP_S],
+        "eviction": [protocol("scheduler.evictions:EVICT_AFTER_S"),
+                     protocol("scheduler.evictions:EVICT_DEPENDENTS_AFTER_S")],
+        "pause of failover": [limits.PAUSE_MAX_S],
         "leader election": [protocol("store.raft.elections:ELECTION_MIN_S"),
                             protocol("store.raft.elections:ELECTION_MAX_S")],
         "election after a closed connection": [

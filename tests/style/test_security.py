@@ -16,6 +16,7 @@ import pytest
 from muster.agents.process.loading import CannotLoad, unpack
 from muster.base.config.schema import Config
 from muster.membership.discovery.sources import multicast
+from muster.scheduler.keeper_link import PORT_OFFSET
 from muster_protocol.programs.artifacts import STORED_CODE_BYTES_MAX
 
 ROOT = Path(__file__).parents[2]
@@ -118,10 +119,12 @@ def test_each_protection_names_a_file() -> None:
 
 def test_the_ports_are_the_defaults() -> None:
     rows = re.findall(r"^\| \D+(\d+)(.*?) \| .* \| `([\w.]+)` \|$", section("Ports"), re.MULTILINE)
-    assert len(rows) == 6
+    assert len(rows) == 7
     for port, where, setting in rows:
         default = operator.attrgetter(setting)(Config())
         assert default == (int(port) if setting.endswith(".port") else False), setting
+        if setting == "node.keeper_port":
+            assert int(port) == Config().node.port + PORT_OFFSET
         if setting == "discovery.multicast":
             groups = f", to {multicast.GROUP} or {multicast.GROUP_V6}"
             assert (int(port), where) == (multicast.PORT, groups)

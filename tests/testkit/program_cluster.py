@@ -28,6 +28,7 @@ from muster.blobs.handlers.durable import DurableHandlers
 from muster.context import ClusterIdentity
 from muster.control.requests import Caller, failure_of, handler_of
 from muster.scheduler.handlers.declarations import DeclarationHandlers
+from muster.scheduler.handlers.failover import FailoverHandlers
 from muster.scheduler.handlers.programs import ProgramHandlers
 from muster.scheduler.handlers.volumes import DataHandlers
 from muster.store.handlers.stored_records import StoredRecords
@@ -202,6 +203,7 @@ class ProgramsDaemon:
         answering = (
             ProgramHandlers(self.node, audit, nursery),
             DeclarationHandlers(self.node, audit),
+            FailoverHandlers(self.node, audit),
             BackupHandlers(self.node, audit),
             DataHandlers(self.node, audit),
             DurableHandlers(self.node, audit),

@@ -9,9 +9,7 @@ from typing import Annotated, Final
 import msgspec
 
 from muster_protocol.control.bases import ADMIN, VIEW, DoneResult, Method, NoParams, Params, Result
-
-PAUSE_MAX_S: Final = 86_400.0
-"""A pause that somebody has forgotten must end."""
+from muster_protocol.limits import PAUSE_MAX_S
 
 
 class LeaseState(enum.StrEnum):

@@ -33,6 +33,8 @@ def still_running(control_socket: str, environ: Mapping[str, str]) -> str:
 
 
 def _worker_socket(control_socket: str, environ: Mapping[str, str]) -> str:
+    # With this variable, any settings would seem to be those of that daemon.
+    environ = {name: value for name, value in environ.items() if name != "MUSTER_SOCKET"}
     # Invalid settings may be the very reason why the daemon is down.
     with contextlib.suppress(ConfigError):
         config = load_config(host=ConfigHost(environ, os.geteuid(), os.uname().nodename)).config

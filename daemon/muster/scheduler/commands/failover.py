@@ -8,13 +8,14 @@ from typing import TYPE_CHECKING, Final
 from muster.control.cli.context import Command, Exit
 from muster.control.cli.parser import Parser, Verbs, seconds
 from muster.control.cli.render import Block, Styled, Table, local_time
-from muster_protocol.control.failover import PAUSE_MAX_S, FailoverResult, HostLeaseRow
+from muster_protocol.limits import PAUSE_MAX_S
 from muster_protocol.units import short_duration
 
 if TYPE_CHECKING:
     import argparse
 
     from muster.control.cli.context import Context
+    from muster_protocol.control.failover import FailoverResult, HostLeaseRow
 
 EXAMPLES = """
 muster failover                   # who grants each host's lease, and its failover time

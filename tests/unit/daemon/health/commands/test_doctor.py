@@ -257,7 +257,7 @@ def test_a_daemon_that_does_not_answer_fails_in_time(
     outcome = at(daemon, "--config", str(config))
     assert outcome.code == 1
     assert "process 4711 uses the state directory" in outcome.out
-    assert "SKIP  status, applied, quorum, release: no daemon answers" in outcome.out
+    assert "SKIP  status, applied, quorum, release, keepers: no daemon answers" in outcome.out
 
 
 def test_before_the_first_start_what_can_be_seen_is_well(tmp_path: Path, config: Path) -> None:
