@@ -15,7 +15,7 @@ from typing import Final
 from systemd.containers import Container
 from systemd.journey import READY_S, expect
 from systemd.report import Report
-from systemd.worker import shown
+from systemd.worker import await_keepers, shown
 
 BEATS: Final = "/run/beats"
 BEATS_S: Final = 0.05
@@ -84,14 +84,15 @@ def _run(hosts: Sequence[Container]) -> None:
 
 
 def _lose_cluster(hosts: Sequence[Container]) -> str:
-    """Its daemon stands still. What may run without the cluster runs on."""
+    """Its network fails. What may run without the cluster runs on."""
     holder = holder_of(hosts)
     worker = shown(holder, "muster-worker", "MainPID")
     alone = holder.run("pidof sleep")
-    summary = moved(hosts, holder, lambda: holder.run("systemctl kill --signal=STOP musterd"))
+    summary = moved(hosts, holder, holder.isolate)
     expect(shown(holder, "muster-worker", "MainPID") == worker, "the worker was killed")
     expect(set(alone.split()) & set(holder.run("pidof sleep").split()), "all programs were killed")
-    holder.run("systemctl kill --signal=CONT musterd")
+    holder.reconnect()
+    await_keepers(holder)
     return summary
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import itertools
 import json
+import time
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
@@ -19,7 +20,7 @@ from systemd.containers import Container, join_bridge
 from systemd.journey import CONFIG, READY_S, expect, installed, is_healthy
 from systemd.old_backup import OldBackup
 from systemd.report import Report
-from systemd.worker import ADDRESS, shown
+from systemd.worker import ADDRESS, await_keepers, shown
 from systemd.workload import SERVICE, Client
 
 PROGRAMS: Final = {
@@ -32,6 +33,12 @@ PROGRAMS: Final = {
 
 WITH_BACKUP: Final = ("0.4.0", "0.5.0")
 """The releases that have `muster backup`. Their tests need three more hosts."""
+
+WITH_DOWNGRADE: Final = "0.5.0"
+DOWNGRADE: Final = "apt-get install -y --allow-downgrades -o Dpkg::Options::=--force-confold"
+
+NO_DAEMONS_S: Final = 35.0
+"""Longer than any lease that needs a leader."""
 
 UNATTENDED: Final = """set -e
 mkdir /srv/apt && cd /srv/apt && mv {package} muster.deb
@@ -70,9 +77,12 @@ def upgrade(
     service = Client("service", [SERVICE])
     if backup:
         step(f"{release} makes a backup", lambda: backup.make([*clients, service]))
+    if release == WITH_DOWNGRADE:
+        step("upgrade one host with its worker, and go back", lambda: _go_back(hosts[0], old, new))
+    retried = set(service.retried)
     for host, how in zip(hosts, (install, install, _unattended), strict=True):
         step(f"upgrade {host.name}", partial(_upgrade, host, partial(how, host, new)))
-    expect(not service.retried, "the upgrade of a package has interrupted the service")
+    expect(service.retried == retried, "the upgrade of a package has interrupted the service")
     step("the cluster version rises", lambda: _finish(hosts[0]))
     step("the status names the old workers", lambda: _await_outdated(hosts[0], hosts))
     step("old workers move the programs, with the new files", lambda: _move(hosts, programs))
@@ -87,6 +97,8 @@ def upgrade(
         step(f"no request to the {client.kind} has failed", client.check_requests)
     for client in (*clients, service) if is_recent else clients:
         step(f"the {client.kind} has each number once", client.check_data)
+    step("the keepers grant the leases", lambda: each(hosts, await_keepers))
+    step("the service outlives all daemons", lambda: _stop_daemons(hosts))
     if backup:
         backup.restore(report, new, allowed=allowed)
 
@@ -123,6 +135,36 @@ def _upgrade(host: Container, install_package: Callable[[], None]) -> str:
     expect(shown(host, "muster-worker", "MainPID") == worker, "the worker was restarted")
     is_healthy(host, voters=3)
     return f"{version} to {installed(host)}"
+
+
+def _go_back(host: Container, old: Path, new: Path) -> None:
+    """The other hosts keep the cluster version from rising. Each worker runs the service once."""
+
+    def downgrade() -> None:
+        host.run(f"{DOWNGRADE} {host.take(old)}")
+
+    for change, keeper in ((partial(install, host, new), "active"), (downgrade, "inactive")):
+        host.run(f"muster drain {host.name}")
+        _upgrade(host, change)
+        expect(shown(host, "muster-keeper", "ActiveState") == keeper, f"the keeper is not {keeper}")
+        _restart_worker(host)
+        host.run(f"muster undrain {host.name}")
+        is_here = f"muster where service | grep -w {host.name}"
+        move = f"muster move service --to {host.name} >/dev/null 2>&1; {is_here} || true"
+        host.until(lambda move=move: host.name in host.run(move), READY_S, "it gets no service")
+    host.until(lambda: ":8000" in host.run("ss -ltn"), READY_S, "the service does not listen")
+    time.sleep(2 * workload.CONNECT_TIMEOUT_S)  # until the client's last retry has ended
+
+
+def _stop_daemons(hosts: Sequence[Container]) -> str:
+    client = Client("service", [SERVICE])
+    each(hosts, lambda host: host.run("systemctl stop musterd"))
+    time.sleep(NO_DAEMONS_S)  # the length of the fault
+    each(hosts, lambda host: host.run("systemctl start musterd"))
+    each(hosts, lambda host: is_healthy(host, voters=3))
+    client.close()
+    expect(not client.retried, "the service was interrupted")
+    return client.check_requests()
 
 
 def _finish(host: Container) -> None:

@@ -67,7 +67,9 @@ def worker(report: Report, host: Container, first: Path, second: Path) -> None:
     step("a unit as a member, as a job, and one that fails show theirs", lambda: more_logs(host))
     step("SIGKILL of the worker ends both, and they come back", lambda: kill(host))
     step("SIGKILL of the worker ends what has left its control group", lambda: leave(host))
-    step("no leader: both end with the lease, and the worker lives", lambda: lose_leader(host))
+    step("the daemon hangs: both run on", lambda: outlive(host, "musterd"))
+    step("the keeper hangs: both run on", lambda: outlive(host, "muster-keeper"))
+    step("daemon and keeper hang: both end, and the worker lives", lambda: lose_lease(host))
     step("the worker hangs: the kernel ends it with the lease", lambda: hang(host))
     step("systemctl restart of the service", lambda: restart(host))
     step("apt-get install of a newer package", lambda: upgrade(host, second))
@@ -213,11 +215,30 @@ def strays(host: Container) -> list[str]:
     return host.run("grep -lsxz 777[7] /proc/[0-9]*/cmdline", code=None).split()
 
 
-def lose_leader(host: Container) -> str:
+def await_keepers(host: Container) -> None:
+    """Wait until the keepers grant the lease of this host. Errors: Failed."""
+
+    def is_kept() -> bool:
+        return json.loads(host.run("muster status --json", code=None))["lease"] == "keepers"
+
+    host.until(is_kept, 2 * READY_S, "the keepers do not grant its lease")
+
+
+def outlive(host: Container, unit: str) -> None:
+    await_keepers(host)
+    before = pids(host)
+    host.run(f"systemctl kill --signal=SIGSTOP {unit}")
+    time.sleep(1.5 * LEASE_S)  # the lease would end in this time
+    expect(pids(host) == before and has_address(host), "the service or the address has gone")
+    host.run(f"systemctl kill --signal=SIGCONT {unit}")
+
+
+def lose_lease(host: Container) -> str:
+    await_keepers(host)
     worker = shown(host, "muster-worker", "MainPID")
-    summary = lapse(host, "musterd")
+    summary = lapse(host, "musterd", "muster-keeper")
     expect(shown(host, "muster-worker", "MainPID") == worker, "the kernel has killed the worker")
-    host.run("systemctl kill --signal=SIGCONT musterd")
+    host.run("systemctl kill --signal=SIGCONT musterd muster-keeper")
     come_back(host)
     return summary
 
@@ -228,11 +249,11 @@ def hang(host: Container) -> str:
     return summary
 
 
-def lapse(host: Container, stopped: str) -> str:
-    """Stop a process until the lease is over."""
+def lapse(host: Container, *units: str) -> str:
+    """Stop the main processes of these units until the lease is over."""
     old = pids(host)
     began = time.monotonic()
-    host.run(f"kill -STOP {shown(host, stopped, 'MainPID')}")
+    host.run(f"systemctl kill --kill-whom=main --signal=SIGSTOP {' '.join(units)}")
     host.until(lambda: not set(old) & set(pids(host)), LEASE_S + LATE_S, "the service did not end")
     host.until(lambda: not has_address(host), LATE_S, "the address did not go")
     return f"after {time.monotonic() - began:.1f} s"
@@ -254,11 +275,13 @@ def restart(host: Container) -> None:
 
 def upgrade(host: Container, package: Path) -> str:
     worker = shown(host, "muster-worker", "MainPID")
+    keeper = shown(host, "muster-keeper", "MainPID")
     before = pids(host)
     output = host.run(f"apt-get install -y {host.take(package)}")
     expect("muster: muster-worker runs on" in output, f"postinst said: {output}")
     is_healthy(host, voters=1)
     expect(shown(host, "muster-worker", "MainPID") == worker, "the worker was restarted")
+    expect(shown(host, "muster-keeper", "MainPID") == keeper, "the keeper was restarted")
     expect(pids(host) == before, "the service has other processes")
     return "the same worker, the same processes"
 
@@ -287,6 +310,7 @@ def stop(host: Container) -> str:
 
 def remove(host: Container) -> None:
     host.run("apt-get remove -y muster")
+    expect(shown(host, "muster-keeper", "MainPID") == "0", "the keeper runs on")
     host.run("systemctl start stub")
     host.until(lambda: len(pids(host)) == 4, READY_S, "it does not start")
     expect(not host.has("/etc/systemd/system/stub.service.d"), "the condition is left")

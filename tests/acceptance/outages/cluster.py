@@ -148,8 +148,9 @@ class Cluster:
             self.until(lambda host=host: self._has_lease(host), f"{host.name} has another lease")
 
     def _has_lease(self, host: Host) -> bool:
-        failover = json.loads(host.run("muster status --json || true"))["failover"]
-        return bool(failover) and failover["timeout_s"] == FAILOVER_S[self.setting]
+        status = json.loads(host.run("muster status --json", code=None))
+        timeout_s = (status.get("failover") or {}).get("timeout_s")
+        return status.get("lease") == "keepers" and timeout_s == FAILOVER_S[self.setting]
 
     def begin(self) -> None:
         """From now on, all that happens counts for the verdict."""

@@ -41,13 +41,15 @@ class Handler(BaseHTTPRequestHandler):
 
 
 def main():
-    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+    signals = []
+    signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
     if PROGRAM == "wiki":
         server = ThreadingHTTPServer(("", 8000), Handler)
         threading.Thread(target=server.serve_forever, daemon=True).start()
     with open(f"/ledger/runs/{PROGRAM}.{NODE}.{time.time_ns()}", "w", buffering=1) as beats:
         print(time.time(), file=beats)
-        while not signal.sigtimedwait([signal.SIGTERM], BEAT_INTERVAL_S):
+        while not signals:
+            time.sleep(BEAT_INTERVAL_S)  # the resolution of the record
             print(LINE, flush=True)
             print(time.time(), file=beats)
         time.sleep(STOP_S)  # it still accepts writes, which the final snapshot must have
