@@ -28,12 +28,11 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 import trio
 
-from muster.base.byte_window import ByteWindow
 from muster.base.notices import RateLimitedNotices
 from muster.control import requests
 from muster.control.logins import Credentials, Door, Login, Logins, groups_of
 from muster.control.scheduler import Poller, RequestScheduler
-from muster.control.write_admission import IN_FLIGHT_BYTES_MAX, ClientWrites
+from muster.control.write_admission import IN_FLIGHT_BYTES_MAX, ClientWrites, WriteWindow
 from muster_protocol.access.rights import NO_RIGHTS
 from muster_protocol.access.tokens import without_tokens
 from muster_protocol.control.connection import (
@@ -83,7 +82,7 @@ class Service:
     scheduler: RequestScheduler = field(default_factory=RequestScheduler)
     connections: dict[Connection, None] = field(default_factory=dict)
     budget: requests.ByteBudget[Connection] = field(init=False)
-    writes: ByteWindow[ClientWrites] = field(init=False)
+    writes: WriteWindow = field(init=False)
     asks: dict[requests.TurnHandler, list[requests.PendingRequest]] = field(default_factory=dict)
     """Requests that were read in this turn. The server hands them over at its end."""
     unwritten: dict[Connection, None] = field(default_factory=dict)
@@ -91,7 +90,7 @@ class Service:
     has_unwritten: trio.Event = field(default_factory=trio.Event)
 
     def __post_init__(self) -> None:
-        self.writes = ByteWindow(IN_FLIGHT_BYTES_MAX)
+        self.writes = WriteWindow(IN_FLIGHT_BYTES_MAX)
         held_mib = requests.HELD_BYTES_MAX // 1024**2
         reason = (
             f"all clients together had {held_mib} MiB of unread replies and unfinished requests, "
@@ -154,7 +153,7 @@ class Connection:
         self._early: list[Received] = []
         """Messages that have come with the hello, and wait for the login."""
         self._session = ServerSession()
-        self.writes = ClientWrites(service.writes, caller.pid, self._update_polling)
+        self._writes = ClientWrites(service.writes, caller.pid, self._update_polling)
         self._requests: dict[int, trio.CancelScope | requests.PendingRequest] = {}
         self._streams_and_waits: dict[int, _LongRequest] = {}
         """Those of `_requests` that `drain` ends: backups too, which would end by themselves."""
@@ -198,13 +197,13 @@ class Connection:
             if self.is_open:
                 self._dispatch(message)
         unfinished_bytes = self._session.unfinished_bytes
-        if self.is_open and (unfinished_bytes or self.writes.unfinished_bytes):
-            self.writes.received(data, unfinished_bytes)
+        if self.is_open and (unfinished_bytes or self._writes.unfinished_bytes):
+            self._writes.received(data, unfinished_bytes)
         self._update_polling()
 
     def _receive(self) -> bytes:
         """Receive bytes, and the files that come with the hello. The kernel drops all others."""
-        size = self.writes.receive_bytes()
+        size = self._writes.receive_bytes()
         if self._session.client is not None or self._caller.files:
             return self._socket.recv(size)
         data, descriptors, _, _ = socket.recv_fds(self._socket, size, FILES)
@@ -238,10 +237,14 @@ class Connection:
                 self.deadline = self._service.clock.now() + requests.UNREAD_TIMEOUT_S
         self._update_polling()
 
+    def check_writes(self) -> None:
+        """Keep a large write from blocking others. The server calls this once a second."""
+        self._writes.check(self._socket)
+
     def _wants_more(self) -> bool:
         """Whether the server should read more requests of this client."""
         is_full = max(self._session.open_bytes, len(self._unread)) >= requests.CLIENT_BYTES_MAX
-        must_wait = is_full or self.writes.is_waiting
+        must_wait = is_full or self._writes.is_waiting
         return not (must_wait or self._is_draining or self._login_scope or self._is_taken_over)
 
     def _update_polling(self) -> None:
@@ -281,7 +284,7 @@ class Connection:
         self._session.clear()
         self._unread.clear()
         service.budget.record(self, 0)
-        self.writes.close()
+        self._writes.close()
 
     def abort(self, event: str, reason: str) -> None:
         """Close the connection, and log the reason."""
@@ -392,6 +395,7 @@ class Connection:
             self._greet(message)
         else:
             assert isinstance(message, Cancel)
+            self._writes.abandon(message.id)
             request = self._requests.get(message.id)
             if isinstance(request, requests.PendingRequest):
                 self._answered(request.id, End(request.id))
@@ -405,7 +409,7 @@ class Connection:
         method = request.method
         params = requests.params_of(request, self._caller)
         if is_large_write(method, len(request.params)):
-            self.writes.begun(request.id, len(request.params))
+            self._writes.begun(request.id, len(request.params))
         if method in service.turn_handlers:
             ask = requests.PendingRequest(request.id, method, params, self._caller, self)
             self._requests[request.id] = ask
@@ -442,6 +446,7 @@ class Connection:
 
     def answer(self, ask: requests.PendingRequest, outcome: requests.Outcome) -> None:
         if self._requests.get(ask.id) is not ask:
+            self._service.writes.end_abandoned(self._writes, ask.id)
             return
         if isinstance(outcome, Result):
             self._answered(ask.id, Reply(ask.id, self._visible(outcome)))
@@ -521,8 +526,8 @@ class Connection:
         self._requests.pop(request_id, None)
         self._streams_and_waits.pop(request_id, None)
         self._session.answered(request_id)
-        if request_id in self.writes.unanswered:
-            self.writes.answered(request_id)
+        if request_id in self._writes.unanswered:
+            self._writes.answered(request_id)
         if isinstance(final, Failure) and final.code is Code.PERMISSION:
             self._service.log_refusal(self._caller, final)
         try:

@@ -58,10 +58,11 @@ from muster_protocol.programs.failover import (
     timeout_of,
 )
 from muster_protocol.programs.images import ImageLookup
+from muster_protocol.programs.listings import Receipt
 from muster_protocol.programs.terms import KeeperNotice
 from muster_protocol.scheduler.overview import OVERVIEWS, Overview, OverviewRequest
 from muster_protocol.store.quorum import Standing
-from muster_protocol.types import Address, NodeId, Severity
+from muster_protocol.types import NO_CLUSTER, Address, NodeId, Severity
 from muster_protocol.worker.messages import (
     LOG_LINES,
     LOGS_WANTED,
@@ -126,7 +127,7 @@ class WorkerLink(Agent):
         self._notices = RateLimitedNotices(clock, functools.partial(node.log, self.name))
         self.data = VolumeLink(clock, self.streams, self.addresses, self.greet_worker)
         self.send_code = functools.partial(send_code, node, self.greet_worker)
-        self.names = LatestNames(clock, self.overview)
+        self.names = LatestNames(clock, self.overview, self._leased_session)
         self._to_leader: PeerConnection | None = None
         """Left open for the next query: to greet takes more time than to answer."""
         self.heartbeats = Heartbeats(node, self._acknowledged)
@@ -138,6 +139,7 @@ class WorkerLink(Agent):
         self._relay: RenewalRelay | None = None
         """None without a worker."""
         self._is_restarting = False
+        self._has_left = False
         self.fell_back_at = clock.now()
         """When this host last had the failover time that its setting asks for."""
         self._began = clock.now()
@@ -191,7 +193,7 @@ class WorkerLink(Agent):
 
     async def prepare_stop(self, *, is_restart: bool) -> None:
         """Wait until no short lease depends on this daemon. Before a restart, also wait until the
-        lease of this host is extended."""
+        lease of this host is extended. A host that leaves the cluster gives its lease up."""
         self.heartbeats.is_stopping = True
         self._is_restarting = is_restart
         if self.renewal is not None:
@@ -201,6 +203,9 @@ class WorkerLink(Agent):
                 now=self.clock.now()
             ):
                 await self.clock.sleep(PREPARE_STOP_POLL_INTERVAL_S)
+        if not is_restart:
+            self._has_left = True
+            self._configure_worker()
 
     def _holds_up_stop(self) -> bool:
         renew = self.renewal
@@ -224,6 +229,7 @@ class WorkerLink(Agent):
         verify: bool = False,
         images: tuple[ImageLookup, ...] = (),
         routes: bool = False,
+        receipt: Receipt | None = None,
         deadline: float,
     ) -> Overview:
         """The leader's view of all programs. `explain`: a program for which it evaluates all
@@ -232,7 +238,7 @@ class WorkerLink(Agent):
 
         Errors: Refused("not-quorate", "timed-out").
         """
-        ask = OverviewRequest(explain, balance, sync, names, verify, images, routes)
+        ask = OverviewRequest(explain, balance, sync, names, verify, images, routes, receipt)
         while True:
             verdict = self._node.verdict()
             if not verdict.may_act and self.clock.now() >= self._began + STARTUP_GRACE_S:
@@ -475,6 +481,8 @@ class WorkerLink(Agent):
             return
         timeout_s = timeout_of(self._node.config.cluster.failover)
         assert timeout_s is not None
+        if self._has_left:  # the keepers would grant its lease for ever
+            settings = msgspec.structs.replace(settings, cluster=NO_CLUSTER)
         notice = KeeperNotice(settings, timeout_s)
         now = self.clock.now()
         if notice != self._configured or now >= self._configured_at + NOTICE_INTERVAL_S:
@@ -510,6 +518,14 @@ class WorkerLink(Agent):
         if names := sorted({state.name for state in before.states} - running):
             fields = {"programs": ", ".join(names)}
             self._node.log(self.name, Notify("programs.lease.lapsed", Severity.WARNING, fields))
+
+    def _leased_session(self) -> str:
+        return self.renewal.session if self.renewal is not None and self.is_leased else ""
+
+    def refresh_names(self, reply: RenewalReply) -> None:
+        """Keep the names current while the leader answers this host's worker."""
+        if features.HELD_LISTS.in_cluster(self._node.cluster_version()):
+            self.names.renewed(reply)
 
     def renew_locally(
         self, renew: WorkerRenewal, send: Callable[[RenewalReply | Poke], object]

@@ -23,6 +23,7 @@ from muster_protocol.scheduler import instances
 from muster_protocol.scheduler.changes import NOTHING, ClusterSignal, PlannedChange
 from muster_protocol.scheduler.fencing import Fencing
 from muster_protocol.scheduler.hosts import Hosts
+from muster_protocol.scheduler.list_holders import ListHolders
 from muster_protocol.scheduler.placement import Choice
 from muster_protocol.scheduler.replicas import Replicas
 from muster_protocol.scheduler.stored import InstanceKey, StoredPrograms
@@ -50,6 +51,7 @@ class Decision:
         states: Mapping[tuple[str, int], InstanceState],
         replicas: Replicas,
         *,
+        lists: ListHolders,
         rollouts: Mapping[str, Rollout],
         checks: Mapping[str, float],
         missed: Mapping[InstanceKey, ReportedMisses],
@@ -69,6 +71,7 @@ class Decision:
         self.hosts = hosts
         self.states = states
         self.replicas = replicas
+        self.lists = lists
         self.rollouts = rollouts
         self.previous_missed = missed
         self.previous_leaving = leaving
@@ -101,7 +104,7 @@ class Decision:
         """The hosts where a unit runs, or which have an address, if there are too many."""
         self.missed: dict[InstanceKey, ReportedMisses] = {}
         """The scheduled jobs with a run that goes on or waits, and their last reported misses."""
-        self.without_keeper: dict[InstanceKey, None] = {}
+        self.without_custodian: dict[InstanceKey, None] = {}
         """The instances for whose rollback no other host can keep a snapshot."""
         self.on_trial: dict[str, None] = {}
         """The programs whose rollouts have to be followed."""
