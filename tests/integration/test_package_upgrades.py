@@ -40,7 +40,7 @@ class Host:
         for name in ("postinst", "prerm", "postrm"):
             text = (ROOT / "packaging/debian" / name).read_text()
             new[f"DEBIAN/{name}"] = re.sub(r"(?<!\w)(?=/(etc|var|usr|run)/)", str(self.root), text)
-        self.new = a_package(work, {"Version": "0.4.0-1"}, new)
+        self.new = a_package(work, {"Version": "0.6.0~dev0-1"}, new)
 
     def program(self, name: str, body: str = "") -> None:
         script = f'#!/bin/sh\necho "{name} $*" >>{self.root}/calls\n{body}\n'
@@ -156,3 +156,11 @@ def test_policy_rc_d_decides_about_restarts(host: Host, code: int, restarts: boo
     host.program("policy-rc.d", f"exit {code}")
     host.dpkg("--install", host.new)
     assert ("try-restart" in host.calls()) is restarts
+
+
+def test_only_a_downgrade_to_a_release_without_a_keeper_stops_it(host: Host) -> None:
+    host.dpkg("--install", host.new)
+    host.dpkg("--install", host.new)
+    assert "muster-keeper" not in host.calls()
+    host.dpkg("--force-confold", "--install", host.old)
+    assert "systemctl stop muster-keeper.service" in host.calls()

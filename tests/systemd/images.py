@@ -15,7 +15,7 @@ from systemd.containers import Container
 from systemd.journey import CONFIG, READY_S, expect
 from systemd.lapses import holder_of, moved
 from systemd.report import Report
-from systemd.worker import shown
+from systemd.worker import await_keepers, shown
 
 PACKAGES: Final = (
     "podman",
@@ -108,7 +108,9 @@ def _change(hosts: Sequence[Container], fault: Callable[[Container, Container], 
     holder = holder_of(hosts)
     other = next(host for host in hosts[:2] if host is not holder)
     summary = moved(hosts, holder, lambda: fault(holder, other))
-    holder.run("systemctl kill --signal=CONT musterd; systemctl start muster-worker")
+    holder.reconnect()
+    holder.run("systemctl start muster-worker")
+    await_keepers(holder)
     _is_empty(holder)
     return summary
 
@@ -118,7 +120,7 @@ def _move(holder: Container, other: Container) -> None:
 
 
 def _cut_off(holder: Container, other: Container) -> None:
-    holder.run("systemctl kill --signal=STOP musterd")
+    holder.isolate()
 
 
 def _kill_worker(holder: Container, other: Container) -> None:
