@@ -1,4 +1,4 @@
-"""Idle CPU time and memory with default and fast failover, beside release 0.5.0.
+"""Idle CPU time and memory with both failover times, beside 0.5.0.
 
 Run by `make bench NAME=leases`. Each side has three hosts with a program that sleeps, and all sides
 idle in the same seconds. A host's figures include its daemon, its worker and its keeper. Its memory

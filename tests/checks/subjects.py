@@ -42,7 +42,7 @@ SUBJECTS: Final = {
     "packaging": "packag* release",
     "programs": "cron deployments jobs programs scrambled_reasons",
     "runtime": "agents agents_page queue_* resources stuck_threads variable*",
-    "scheduler": """deployments failover fencing gpus_swarm groups image_digests jobs maintenance
+    "scheduler": """deployments failover* fencing gpus_swarm groups image_digests jobs maintenance
         keeper* member_updates names ports programs* resolvers rollback_note rollouts* spread_*
         verdicts""",
     "shared": "banlist shared_*",

@@ -36,8 +36,8 @@ DEFECTS: Final = {
     # A worker takes its lease for five times as long as the leader does.
     "twice": Defect(
         "muster_protocol/worker/lease.py",
-        "self.renewed_at + (self._length_s - ordinary_s)",
-        "self.renewed_at + (5 * self._length_s - ordinary_s)",
+        "at = granted_at + terms.length_s",
+        "at = granted_at + 5 * terms.length_s",
         "partition:wiki",
     ),
     # The ingress sends requests to an instance that has not passed its health check.
@@ -50,7 +50,7 @@ DEFECTS: Final = {
     # The status leaves out the problems of programs.
     "status": Defect(
         "muster/health/monitor/problems.py",
-        "self._programs = tuple(self._of_overview(overview))",
+        "self._programs = tuple(self._of_overview(without_stale_reports(overview)))",
         "self._programs = ()",
         "sick:shop",
     ),

@@ -262,7 +262,7 @@ async def test_a_worker_that_sends_something_else_is_refused(autojump_clock: obj
 def _link(state_dir: str = "", dial: Any = None, verdict: Any = None, here: Any = None) -> Any:
     """An agent whose node has only this."""
     node = FakeNode(
-        world=SimpleNamespace(network=SimpleNamespace(dial_here=dial)),
+        world=SimpleNamespace(network=SimpleNamespace(dial_here=dial), configure_keeper=None),
         me=A,
         streams=SimpleNamespace(handlers={}),
         scheduler=lambda: here,

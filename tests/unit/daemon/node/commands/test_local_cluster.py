@@ -96,15 +96,15 @@ def test_a_killed_host_takes_its_programs_along(tmp_path: Path) -> None:
         node = cluster.nodes[0]
         node.prefix = ("sh", "-c", f"sleep 60 & echo $! >>'{tmp_path}/pids'; wait", "sh")
         node.start_host()
-        pids = wait_for(lambda: _two_words(tmp_path / "pids"), 30, "they do not start")
+        pids = wait_for(lambda: _three_words(tmp_path / "pids"), 30, "they do not start")
         node.kill_host()
         for pid in map(int, pids):
             assert not psutil.pid_exists(pid) or psutil.Process(pid).status() == "zombie"
 
 
-def _two_words(file: Path) -> list[str]:
+def _three_words(file: Path) -> list[str]:
     words = file.read_text().split() if file.exists() else []
-    return words if len(words) == 2 else []
+    return words if len(words) == 3 else []
 
 
 def test_a_new_start_keeps_what_the_user_has_set(tmp_path: Path) -> None:

@@ -1,6 +1,6 @@
-"""Time from a power cut until a program runs again, beside release 0.5.0.
+"""Time from a power cut until a program runs again, beside 0.5.0.
 
-Run by `make bench NAME=power_cuts`, as root. Each side has three hosts in network namespaces, and
+Run by `make bench NAME=recovery`, as root. Each side has three hosts in network namespaces, and
 the sides take turns. Every other cut hits the leader. The program's ledger gives the time.
 """
 
@@ -61,14 +61,14 @@ def main() -> int:
     add_record_option(parser)
     arguments = parser.parse_args()
     if not can_make_namespaces():
-        print("bench power_cuts: needs root and network namespaces", file=sys.stderr)
+        print("bench recovery: needs root and network namespaces", file=sys.stderr)
         return 1
     try:
-        with recording("power_cuts", arguments) as record, compiled_release(RELEASE) as release:
+        with recording("recovery", arguments) as record, compiled_release(RELEASE) as release:
             for setting in arguments.settings:
                 measure(setting, arguments.cuts, release, record)
     except MusterError as error:
-        print(f"bench power_cuts: {error}", file=sys.stderr)
+        print(f"bench recovery: {error}", file=sys.stderr)
         return 1
     for case, sides in record.samples.items():
         ours, theirs = (statistics.median(sides[each]["command_s"]) for each in ("muster", RELEASE))
