@@ -9,6 +9,8 @@
    evicted instances have ended.
 5. It grants leases only in its own cluster. It still hears the workers of a former one, and a
    recovered cluster asks for those before it resumes.
+6. It refuses a session whose end a leader has announced. The worker of a paused virtual machine
+   cannot see that its lease has ended, and may not reach that leader.
 """
 
 from __future__ import annotations
@@ -51,6 +53,7 @@ class _Session(msgspec.Struct):
     eviction: Eviction = Eviction()
     evict_by: float = math.inf
     wants_renewal: bool = False
+    is_closed: bool = False
 
     @property
     def progress(self) -> EvictionProgress:
@@ -101,6 +104,8 @@ class Keeper:
         session.beat_at = now
         if (beat.keeper, beat.cluster) != (self.node, self.cluster):
             return None
+        if session.is_closed:
+            return LeaseAck(beat.session, beat.number, self.node, self._token, is_closed=True)
         is_noted = not (session.is_evicting and now >= session.evict_by)
         if is_noted:
             session.noted_at = now
@@ -113,6 +118,7 @@ class Keeper:
     def _report(self, query: SilenceQuery, now: float) -> SilenceReport:
         session = self._sessions.setdefault(query.session, _Session())
         session.wants_renewal = query.wants_renewal
+        session.is_closed |= query.is_closed
         if query.eviction.number > session.eviction.number:
             session.eviction = query.eviction
             session.evict_by = now + query.eviction.within_s

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
 import msgspec
@@ -16,6 +16,7 @@ from muster_protocol.base.wire.keepers import (
     KeeperReport,
     SilenceQuery,
 )
+from muster_protocol.programs.records import StoredRecord, WorkerSession
 from muster_protocol.programs.terms import KeeperAddress
 from muster_protocol.scheduler.evictions import Evictions
 from muster_protocol.scheduler.former_cluster import FormerCluster
@@ -37,6 +38,8 @@ class KeeperQueries(msgspec.Struct):
     former: FormerCluster
     deadline: float = math.inf
     """When to call `due` again, at the latest."""
+    _open: Mapping[str, StoredRecord[WorkerSession]] = {}
+    """The stored sessions at the last call."""
 
     def due(
         self,
@@ -50,12 +53,22 @@ class KeeperQueries(msgspec.Struct):
         """The queries to send now. Call this after each decision. `fresh_id`: a random number."""
         self.deadline = math.inf
         if not stored.is_held:
-            return self._about_sessions(stored, me, fresh_id, now)
+            return self._about_closed(stored, me) + self._about_sessions(stored, me, fresh_id, now)
         if now < self.former.due_at:
             return []
         query = CensusQuery(me, fresh_id(), stored.cluster)
         former = self.former.begin_round(stored, query.round, now=now)
         return [(keeper, query) for keeper in (*former, *map(KeeperAddress, members))]
+
+    def _about_closed(self, stored: StoredPrograms, me: NodeId) -> Queries:
+        """Announce the sessions whose end is committed. It is enough that one keeper hears it."""
+        before, self._open = self._open, stored.sessions
+        return [
+            (keeper, SilenceQuery(me, 0, session, is_closed=True))
+            for session, entry in before.items()
+            if session not in stored.sessions
+            for keeper in entry.record.terms.keepers
+        ]
 
     def _about_sessions(
         self, stored: StoredPrograms, me: NodeId, fresh_id: Callable[[], int], now: float

@@ -314,6 +314,9 @@ class WorkerMachine:
             return
         for ack in acks:
             if ack.session == self.session:
+                if ack.is_closed:
+                    self._end_session(now)
+                    return
                 self._has_changes |= self.lease.acknowledged(ack, now=now)
                 if ack.eviction.number > self._eviction.number:
                     self._evict(ack.eviction, now)

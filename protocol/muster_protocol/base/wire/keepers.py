@@ -87,7 +87,8 @@ class LeaseBeat(msgspec.Struct, frozen=True, array_like=True, tag=50):
 
 class LeaseAck(msgspec.Struct, frozen=True, array_like=True, tag=51):
     """The reply to heartbeat `number`. It counts for the lease only if that `is_noted`.
-    `wants_renewal`: a new leader has had no renewal of this session."""
+    `wants_renewal`: a new leader has had no renewal of this session. `is_closed`: a leader has
+    committed its end."""
 
     session: str
     number: UInt
@@ -96,10 +97,11 @@ class LeaseAck(msgspec.Struct, frozen=True, array_like=True, tag=51):
     is_noted: bool = False
     eviction: Eviction = Eviction()
     wants_renewal: bool = False
+    is_closed: bool = False
 
 
 class SilenceQuery(msgspec.Struct, frozen=True, array_like=True, tag=52):
-    """Asks how long a session has been silent. `round` is random. The keeper passes the last two
+    """Asks how long a session has been silent. `round` is random. The keeper passes the last three
     fields on to the worker."""
 
     asker: NodeId
@@ -107,6 +109,7 @@ class SilenceQuery(msgspec.Struct, frozen=True, array_like=True, tag=52):
     session: str
     eviction: Eviction = Eviction()
     wants_renewal: bool = False
+    is_closed: bool = False
 
 
 class SilenceReport(msgspec.Struct, frozen=True, array_like=True, tag=53):
