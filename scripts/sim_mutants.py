@@ -4,7 +4,8 @@ A checker that never fails proves nothing. So each patch is applied to a copy of
 the simulations run with seeds that find no failure without the patch. The script prints how many
 seeds each defect took, and fails if one is not found. `ONLY=two-voters-at-once,late-reset-counts`
 tries only these two. A line `Tier: raft` above a patch's diff limits its runs to that kind of
-simulation, which saves most of the time.
+simulation, which saves most of the time. `Seed: 17` begins the search at a seed that has found the
+defect. `Test: PATH::NAME` names a simulated scenario that has to fail instead.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
+import time
 from pathlib import Path
 
 ROOT = Path(__file__).parents[1]
@@ -23,42 +25,51 @@ SEEDS = 1_000
 SEEDS_BY_TIER = {"shared": 10_000}
 """A run of shared data takes only milliseconds, and some of its races are rare."""
 SEARCH_TIMEOUT_S = 480
-SOURCES = ("daemon", "protocol", "simulator", "tests/testkit", "scripts")
+SOURCES = ("daemon", "protocol", "simulator", "tests", "scripts")
 PATHS = ("daemon", "protocol", "simulator", "tests")
 
 
-def hunt(patch: Path) -> dict[str, object]:
-    """Run the seeds on sources with this defect."""
+def hunt(patch: Path) -> tuple[int, str]:
+    """Run the simulations on sources with this defect. Returns the number of runs, and what has
+    found it; "" if nothing has."""
+    header = dict(re.findall(r"^(Tier|Seed|Test): (.+)$", patch.read_text(), re.MULTILINE))
     with tempfile.TemporaryDirectory(prefix="muster-mutant-") as directory:
         tree = Path(directory)
         for source in SOURCES:
             ignored = shutil.ignore_patterns("__pycache__")
             shutil.copytree(ROOT / source, tree / source, ignore=ignored)
+        shutil.copy(ROOT / "pyproject.toml", tree)
         subprocess.run(["git", "apply", str(patch)], cwd=tree, check=True)
-        command = [sys.executable, "scripts/sim.py", "--json"]
-        named = re.search(r"^Tier: (\w+)$", patch.read_text(), re.MULTILINE)
-        tier = named[1] if named else ""
-        command += [
-            "--seeds",
-            str(SEEDS_BY_TIER.get(tier, SEEDS)),
-            "--within",
-            str(SEARCH_TIMEOUT_S),
-        ]
-        if tier:
-            command += ["--only", tier]
-        path = os.pathsep.join(str(tree / path) for path in PATHS)
-        done = subprocess.run(
-            command,
-            cwd=tree,
-            env={**os.environ, "PYTHONPATH": path},
-            capture_output=True,
-            text=True,
-            check=False,
-        )
+        if test := header.get("Test"):
+            has_failed = run_python(tree, "-m", "pytest", test).returncode
+            return 1, test.partition("::")[2] if has_failed else ""
+        return search(tree, header.get("Tier", ""), start=header.get("Seed", "1"))
+
+
+def search(tree: Path, tier: str, *, start: str) -> tuple[int, str]:
+    options = [f"--start={start}", f"--seeds={SEEDS_BY_TIER.get(tier, SEEDS)}"]
+    if tier:
+        options.append(f"--only={tier}")
+    done = run_python(tree, "scripts/sim.py", "--json", f"--within={SEARCH_TIMEOUT_S}", *options)
+    result = json.loads(done.stdout)
+    failure = result["failure"]
+    return result["runs"], "{checker} ({tier}, seed {seed})".format_map(failure) if failure else ""
+
+
+def run_python(tree: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
+    """Errors: RuntimeError if the command ends without a verdict."""
+    path = os.pathsep.join(str(tree / path) for path in PATHS)
+    done = subprocess.run(
+        [sys.executable, *arguments],
+        cwd=tree,
+        env={**os.environ, "PYTHONPATH": path},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
     if done.returncode not in (0, 1) or not done.stdout:
-        raise RuntimeError(f"{patch.stem}: {done.stderr}")
-    result: dict[str, object] = json.loads(done.stdout)
-    return result
+        raise RuntimeError(f"{' '.join(arguments)}: {done.stdout}{done.stderr}")
+    return done
 
 
 def chosen() -> list[Path]:
@@ -77,14 +88,11 @@ def main() -> int:
     survived = 0
     print(f"{'defect':30} {'seeds':>5} {'seconds':>7}  found by")
     for patch in patches:
-        result = hunt(patch)
-        failure = result["failure"]
-        if isinstance(failure, dict):
-            found = f"{failure['checker']} ({failure['tier']}, seed {failure['seed']})"
-        else:
-            found = "SURVIVED"
-            survived = survived + 1
-        print(f"{patch.stem:30} {result['runs']:>5} {result['seconds']:>7}  {found}", flush=True)
+        started = time.monotonic()
+        runs, found_by = hunt(patch)
+        survived += not found_by
+        took_s = time.monotonic() - started
+        print(f"{patch.stem:30} {runs:>5} {took_s:>7.1f}  {found_by or 'SURVIVED'}", flush=True)
     print(f"{len(patches) - survived} of {len(patches)} defects were found")
     return 1 if survived else 0
 

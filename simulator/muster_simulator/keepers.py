@@ -37,6 +37,9 @@ from muster_simulator.workers import NodeWorkers, WorkerNode
 BEATS_PORT: Final = 2
 """A worker's UDP port. The dynamic ones belong to the daemon."""
 
+READ_DELAY_S: Final = 0.005
+"""A worker reads the acknowledgements of this time together."""
+
 
 class SimKeeper:
     """The service `muster-keeper` of one host."""
@@ -145,10 +148,12 @@ class KeptWorkers(NodeWorkers):
     async def _receive_acks(self, host: WorkerHost, network: SimNetwork) -> None:
         udp = await network.open_packets(Address(network.ip, BEATS_PORT))
         while True:
-            packet, _ = await udp.receive()
-            try:
-                ack = verified(packet, self._keys[host])
-            except RemoteError:
-                continue  # the keeper has other keys
-            if host.machine is not None and isinstance(ack, LeaseAck):
-                self._deliver(host, host.machine, LeaseAcks((ack,)))
+            first = await udp.receive()
+            await trio.sleep(READ_DELAY_S)
+            acks = []
+            for packet, _ in (first, *iter(udp.receive_nowait, None)):
+                with contextlib.suppress(RemoteError):  # the keeper has other keys
+                    if isinstance(ack := verified(packet, self._keys[host]), LeaseAck):
+                        acks.append(ack)
+            if host.machine is not None:
+                self._deliver(host, host.machine, LeaseAcks(tuple(acks)))

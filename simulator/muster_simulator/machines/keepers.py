@@ -211,7 +211,7 @@ class KeepersCluster(VolumesCluster, FailoverCluster):
             if self.rng.random() < REPEATED:
                 self.heap.at(self.rng.uniform(0.0, 12.0), receive, *args)
 
-    def _ask_keeper(self, host: WorkerHost, message: LeaseBeat | KeeperQuery) -> object:
+    def _keeper_reply(self, host: WorkerHost, message: LeaseBeat | KeeperQuery) -> object:
         keeper = self.states[host].keeper
         if keeper is None or host.is_asleep:
             return None
@@ -230,7 +230,7 @@ class KeepersCluster(VolumesCluster, FailoverCluster):
                 self._carry(host, to, self._beat, host, to, beat, host.boot(self.heap.now))
 
     def _beat(self, sender: WorkerHost, host: WorkerHost, beat: LeaseBeat, sent_at: float) -> None:
-        if isinstance(ack := self._ask_keeper(host, beat), LeaseAck):
+        if isinstance(ack := self._keeper_reply(host, beat), LeaseAck):
             if ack.is_noted:
                 self._checker.acknowledged(beat, sent_at)
             self._carry(host, sender, self._ack, sender, ack)
@@ -247,9 +247,11 @@ class KeepersCluster(VolumesCluster, FailoverCluster):
     # --- the leader's queries -----------------------------------------------------------------
 
     def _decide(self, leader: Leader) -> None:
-        if leader.pending is not None or self.heap.now >= leader.ends_at:
-            return
-        super()._decide(leader)
+        if leader.pending is None and self.heap.now < leader.ends_at:
+            super()._decide(leader)
+            self._ask_keepers(leader)
+
+    def _ask_keepers(self, leader: Leader) -> None:
         queries = leader.director.keeper_queries
         now = self.heap.now * leader.rate
         due = queries.due(leader.stored, leader.host.node, self.names, self._fresh_id, now=now)
@@ -260,8 +262,8 @@ class KeepersCluster(VolumesCluster, FailoverCluster):
             self.heap.at(max(0.001, (at - now) / leader.rate), self._wake, leader, at)
 
     def _wake(self, leader: Leader, at: float) -> None:
-        if self._asks_at[leader] == at:
-            self._decide(leader)
+        if self._asks_at[leader] == at and self.heap.now < leader.ends_at:
+            self._ask_keepers(leader)
 
     def _send_query(self, leader: Leader, keeper: KeeperAddress, query: KeeperQuery) -> None:
         if isinstance(query, SilenceQuery) and query.session in leader.stored.sessions:
@@ -271,7 +273,7 @@ class KeepersCluster(VolumesCluster, FailoverCluster):
             self._carry(leader.host, to, self._keeper_query, leader, to, query)
 
     def _keeper_query(self, leader: Leader, host: WorkerHost, query: KeeperQuery) -> None:
-        report = self._ask_keeper(host, query)
+        report = self._keeper_reply(host, query)
         if isinstance(query, SilenceQuery) and isinstance(report, SilenceReport):
             self._checker.reported(query, report)
         if report is not None:
@@ -299,6 +301,10 @@ class KeepersCluster(VolumesCluster, FailoverCluster):
     def _handle(self, host: WorkerHost, machine: WorkerMachine, event: Any) -> tuple[Effect, ...]:
         if isinstance(event, exchange.RenewalReply) and event.offer is not None:
             self._checker.offered(host.node, event.offer)
+        lease = machine.lease
+        is_kept = any(each.keepers for each in lease.obeyed)
+        if is_kept and host.boot(self.heap.now) >= lease.ends_at:
+            self._over[machine.session] = None
         return super()._handle(host, machine, event)
 
     def _check_timer(self, host: WorkerHost) -> None:

@@ -45,10 +45,8 @@ FAULTS: Final = (
     "confirmed-off",
 )
 
-EVICTING_FRACTION: Final = 0.2
-LONG_OUTAGE_FRACTION: Final = 0.06
-RECOVERY_FRACTION: Final = 0.1
-"""These runs take longer than the others."""
+PLOTS: Final = {"": 0.64, "eviction": 0.15, "upgrade": 0.08, "recovery": 0.08, "long-outage": 0.05}
+"""What happens once in a run, and in which fraction of them. Most of these make it longer."""
 
 SETTINGS_S: Final = (FAST_TIMEOUT_S, EXPIRY_TIMEOUT_S, EXPIRY_TIMEOUT_S, 15.0)
 
@@ -64,8 +62,10 @@ SERVICES: Final[Mapping[str, Program]] = {
 def generate_options(seed: int) -> ProgramsOptions:
     """The options of this seed."""
     rng = random.Random(f"{seed}/keepers")
+    (plot,) = rng.choices(tuple(PLOTS), tuple(PLOTS.values()))
     others = [name for name in SERVICES if name != "pair" and rng.random() < 0.2]
-    volume = [rng.choice(("wiki", "shop"))] if rng.random() < 0.35 else []
+    has_volume = plot == "long-outage" or rng.random() < (0.6 if plot else 0.2)
+    volume = [rng.choice(("wiki", "shop"))] if has_volume else []
     options = ProgramsOptions(
         seed=seed,
         hosts=rng.choice((2, 3, 3, 3, 3, 3, 4, 5)),
@@ -77,13 +77,13 @@ def generate_options(seed: int) -> ProgramsOptions:
         worst_delay_s=rng.choice((0.1, 3.0, 9.0)),
         late=rng.choice((0.0, 0.05, 0.3)),
         wall_error_s=0.0,
-        for_s=35.0,
+        for_s=30.0,
         fences=rng.random() < 0.2,
     )
-    if rng.random() < EVICTING_FRACTION:
+    if plot == "eviction":
         faults = rng.choice(EVICTING), *options.faults[:2]
         return dataclasses.replace(options, faults=faults, fault_gap_s=25.0, for_s=75.0)
-    return options
+    return dataclasses.replace(options, faults=(*options.faults, plot)) if plot else options
 
 
 class KeepersRun(FailoverRun):
@@ -93,7 +93,9 @@ class KeepersRun(FailoverRun):
     programs: Mapping[str, Program] = {**SERVICES, **volumes_swarm.PROGRAMS}
 
     def __init__(self, options: ProgramsOptions) -> None:
-        super().__init__(options)
+        repeated = tuple(kind for kind in options.faults if kind not in PLOTS)
+        super().__init__(dataclasses.replace(options, faults=repeated))
+        self._has_long_outage = "long-outage" in options.faults
         cluster = self.cluster
         rng = self._rng
         cluster.snapshots_need_daemons = rng.random() < 0.5
@@ -102,9 +104,11 @@ class KeepersRun(FailoverRun):
             cluster.set_failover(host, rng.choice(SETTINGS_S))
             cluster.start_keeper(host)
         upgrade = Raise(features.KEEPERS.cluster_version)
-        self._heap.at(rng.uniform(0.0, 25.0) * (rng.random() < 0.15), cluster.change, upgrade)
+        self._heap.at(
+            rng.uniform(10.0, 25.0) * ("upgrade" in options.faults), cluster.change, upgrade
+        )
         self._backup: list[bytes] = []
-        if rng.random() < RECOVERY_FRACTION:
+        if "recovery" in options.faults:
             self._heap.at(rng.uniform(0.0, options.for_s), self._keep_backup)
         if options.faults[0] in EVICTING:
             self._heap.at(6.0, self._host_faults[0], self._victim)
@@ -194,7 +198,7 @@ class KeepersRun(FailoverRun):
             cluster.daemon(host).is_voter = True
         if self._backup:
             self._recover()
-        elif self._rng.random() < LONG_OUTAGE_FRACTION * (1 + bool(cluster.written)):
+        elif self._has_long_outage:
             self._long_outage()
         cluster.change(Delete(PAUSE))
         cluster.late = min(cluster.late, 0.05)
@@ -211,6 +215,7 @@ class KeepersRun(FailoverRun):
         cluster.is_blackout = True
         for host in cluster.hosts:
             cluster.end_daemon(host)
+            cluster.start_keeper(host)
         self._wait(100.0)
         writers = [host for host, each in cluster.running() if each.copy[0] in cluster.written]
         for host in self._rng.choice((writers, cluster.hosts)):
