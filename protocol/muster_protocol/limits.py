@@ -135,5 +135,13 @@ TOKEN_LIFETIME_S: Final = 90 * 86_400.0
 TOKEN_LIFETIME_S_MAX: Final = 3_660 * 86_400.0
 """The default lifetime of a token, and the longest: ten years."""
 
+LEASE_S: Final = 8.0
+"""A lease ends so long after its renewal was sent, on the host's clock that also runs during
+suspension."""
+
+EXPIRY_TIMEOUT_S: Final = 10.0
+"""The leader ends a lease to which it has given no reply for so long. The quarter more than
+`LEASE_S` is for clocks: chrony may make two of them differ by a factor of 1.22."""
+
 PAUSE_MAX_S: Final = 86_400.0
 """The longest pause of failover. One that somebody has forgotten must end."""

@@ -138,6 +138,7 @@ class HealthContext(StoreAccess, Faults, Protocol):
     """For the components `health` and `alerts`, and for the list of problems."""
 
     loop_lag: LoopLag
+    started_at: float
 
     @property
     def supervisor(self) -> Supervisor: ...

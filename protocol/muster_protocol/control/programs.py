@@ -30,6 +30,7 @@ from muster_protocol.control.bases import (
     Result,
     Right,
 )
+from muster_protocol.limits import EXPIRY_TIMEOUT_S
 from muster_protocol.programs.agent_names import CalledName
 from muster_protocol.programs.conditions import Condition, judge, stops_calls
 from muster_protocol.programs.failover import FALLBACK_TEXTS, FailoverTime
@@ -53,7 +54,6 @@ from muster_protocol.programs.records import (
 )
 from muster_protocol.programs.released_reasons import OF_HOST, OF_NOTE, received
 from muster_protocol.programs.terms import Terms
-from muster_protocol.store.leases import EXPIRY_TIMEOUT_S
 from muster_protocol.types import UInt
 
 SecretName = Annotated[str, msgspec.Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]{0,62}\Z")]

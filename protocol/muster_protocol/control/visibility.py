@@ -39,7 +39,7 @@ PROGRAM_PROBLEMS: Final = (
 HOST_PROBLEMS: Final = (
     *("quorum", "discovery", "refused", "voter", "voters", "witness", "data", "read-only"),
     *("member", "stopped", "name", "identity", "stranger", "address", "packets", "tcp", "stream"),
-    *("link", "worker", "dns", "programs", "ingress"),
+    *("link", "worker", "dns", "programs", "ingress", "paused", "keeper", "keeper-port"),
 )
 HOST_EVENTS: Final = (
     *("node", "identity", "name", "cluster", "founding", "member", "address", "packets", "link"),

@@ -7,7 +7,7 @@ from typing import Final
 import msgspec
 
 from muster_protocol.base.wire.keepers import Elapsed, KeeperSettings
-from muster_protocol.store.leases import EXPIRY_TIMEOUT_S, LEASE_S
+from muster_protocol.limits import EXPIRY_TIMEOUT_S, LEASE_S
 from muster_protocol.types import Address, NodeId, UInt
 
 KEEPER_MISSING_AFTER_S: Final = 15.0

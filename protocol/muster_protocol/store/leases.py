@@ -24,7 +24,9 @@ from typing import Final
 import msgspec
 
 from muster_protocol.base.wire.framing import Decoder, encode
+from muster_protocol.limits import EXPIRY_TIMEOUT_S as EXPIRY_TIMEOUT_S
 from muster_protocol.limits import KEY_BYTES_MAX
+from muster_protocol.limits import LEASE_S as LEASE_S
 from muster_protocol.store.commands import (
     Condition,
     Delete,
@@ -169,14 +171,6 @@ class LockQueues:
 #
 # The sessions of workers, which run programs, are such leases (`worker_sessions`), and so are those
 # of clients, who hold locks (`leases`).
-
-LEASE_S: Final = 8.0
-"""The lease ends so long after its renewal was sent, on the host's clock that also runs during
-suspension."""
-
-EXPIRY_TIMEOUT_S: Final = 10.0
-"""The leader ends a lease to which it has given no reply for so long. The quarter more than
-`LEASE_S` is for clocks: chrony may make two of them differ by a factor of 1.22."""
 
 ASK_TO_STOP_S: Final = 6.5
 KILL_S: Final = 7.75

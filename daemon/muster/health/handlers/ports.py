@@ -17,7 +17,6 @@ if TYPE_CHECKING:
 class HealthHandlerContext(HealthContext, Protocol):
     """For the status, metrics, events, the doctor and the page."""
 
-    started_at: float
     event_store: EventStore
     recorder: FlightRecorder
 

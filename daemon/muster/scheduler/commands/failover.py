@@ -41,8 +41,8 @@ def _arguments(parser: Parser) -> None:
         dest="for_s",
         metavar="TIME",
         type=functools.partial(seconds, longest_s=PAUSE_MAX_S),
-        required=True,
-        help="the pause ends by itself after this time, such as 30m (at most 24h)",
+        default=1_800.0,
+        help="the pause ends by itself after this time, at most 24h (default: 30m)",
     )
     for verb in (pause, verbs.add("resume", "end a pause of failover now")):
         verb.add_argument(

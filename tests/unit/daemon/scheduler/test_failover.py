@@ -182,7 +182,7 @@ def test_pause_waits_for_the_hosts_and_names_those_that_are_missing(
     assert daemon.params("failover.pause")[0].for_s == 1_800.0
 
 
-@pytest.mark.parametrize("options", [(), ("--for", "25h"), ("--for", "0"), ("--for", "nan")])
+@pytest.mark.parametrize("options", [("--for", "25h"), ("--for", "0"), ("--for", "nan")])
 def test_a_pause_needs_a_bounded_time(daemon: FakeDaemon, options: tuple[str, ...]) -> None:
     assert (pause(daemon, *options).code, daemon.params("failover.pause")) == (2, [])
 

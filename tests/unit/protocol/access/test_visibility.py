@@ -43,6 +43,7 @@ def test_a_list_has_only_the_rows_of_the_caller(method):
     def rows(text):
         result = msgspec.structs.asdict(visible(sample(METHODS[method].result, text), SHOP))
         result.pop("hosts", None)
+        result.pop("former_hosts", None)
         return [value for value in result.values() if isinstance(value, list | dict)]
 
     assert all(rows("shop"))
