@@ -182,7 +182,7 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
         "large writes of a host's clients in flight": [
             daemon("control.write_admission:IN_FLIGHT_BYTES_MAX"),
             protocol("control.large_writes:LARGE_BYTES")],
-        "saves of a host's agents in flight": [daemon("agents.saving:IN_FLIGHT_BYTES_MAX")],
+        "saves of a host's agents in flight": [daemon("agents.saving:SAVES_IN_FLIGHT_BYTES_MAX")],
         "history for watches": [protocol("store.history:HISTORY_BYTES_MAX")],
         "client sessions remembered": [protocol("store.registry:SESSIONS_MAX")],
         "causal read waits for the local replica": [
