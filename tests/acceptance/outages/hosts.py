@@ -65,6 +65,6 @@ class Host(hosts.Host):
         self.run("systemctl start musterd")
 
     def proxies(self) -> set[str]:
-        """The processes of the ingress here, each with its host."""
-        pids = self.run("pidof caddy haproxy", code=None).split() if self.is_up else []
+        """The Caddy processes of the ingress here. Any host may run HAProxy for its version."""
+        pids = self.run("pidof caddy", code=None).split() if self.is_up else []
         return {f"{self.name}:{pid}" for pid in pids}
