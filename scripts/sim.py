@@ -1,7 +1,7 @@
 """Run random simulations, seed after seed: `make sim`.
 
 Each seed gives a run of Raft voters, one of membership state machines, one of hosts that run
-programs and clients of the store, one of fast failover, one of a program that takes its volume
+programs and clients of the store, two of workers' leases, one of a program that takes its volume
 along, one of rollouts, one of users' agents with their callers, one of hosts that share data, and
 one of a queue with its consumers. Some seeds also give a run of turns, of agents that move to even
 out the load, of routes, of whole nodes, of troubled disks, or of durable blobs (`EVERY`).
@@ -33,6 +33,8 @@ from muster_simulator.machines.failover_swarm import FailoverRun
 from muster_simulator.machines.failover_swarm import generate_options as generate_failover
 from muster_simulator.machines.gossip_swarm import GossipRun
 from muster_simulator.machines.gossip_swarm import generate_options as generate_gossip
+from muster_simulator.machines.keepers_swarm import KeepersRun
+from muster_simulator.machines.keepers_swarm import generate_options as generate_keepers
 from muster_simulator.machines.programs_swarm import ProgramsRun
 from muster_simulator.machines.programs_swarm import generate_options as generate_programs
 from muster_simulator.machines.raft_swarm import RaftRun
@@ -76,6 +78,7 @@ MACHINES: tuple[tuple[str, Callable[[int], Any], Callable[[Any], Any]], ...] = (
     ("gossip", generate_gossip, GossipRun),
     ("programs", generate_programs, ProgramsRun),
     ("failover", generate_failover, FailoverRun),
+    ("keepers", generate_keepers, KeepersRun),
     ("data", generate_data, VolumesRun),
     ("rollouts", generate_rollouts, RolloutsRun),
     ("agents", generate_agents, AgentsRun),

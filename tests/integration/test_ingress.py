@@ -184,6 +184,23 @@ def test_a_dead_host_that_stays_listed_fails_no_request(make_cluster):
     wait_for(lambda: sites.request("shop.test")["node"] == "n2", TIMEOUT_S, "n2 stays out")
 
 
+def test_a_site_is_not_evicted_while_its_ingress_could_not_follow(make_cluster):
+    sites = Sites(make_cluster())
+    sites.enable("--internal", "*", "--on", "n1", "--wait", "2s")
+    sites.trust_ingress()
+    sites.run("shop", 18000, "--prefer", "n1")
+    sites.muster("run", "--name", "other", "--prefer", "n1", "--", "sleep", "999")
+    sites.serial("shop.test")
+    wait_for(lambda: all(map(is_kept, sites.cluster.nodes)), TIMEOUT_S, "no keepers")
+    sites.cluster.nodes[0].kill()
+    sites.ask(
+        lambda client: any(
+            x.node in ("n2", "n3") for x in client.programs.list("other").programs[0].copies
+        )
+    )
+    assert sites.request("shop.test")["node"] == "n1"
+
+
 def test_the_later_chain_is_served_and_expires_with_its_intermediate(make_cluster, tmp_path):
     sites = Sites(make_cluster(1))
     write_chain(tmp_path / "old", leaf=(-9, 5))

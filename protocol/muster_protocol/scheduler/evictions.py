@@ -139,6 +139,10 @@ class Evictions:
         now = decision.now
         self._probe.observe(stored.revision, now)
         self._find_trouble(stored, now)
+        for session in stored.sessions:
+            for (name, _), _ in self.under_way(session, stored):
+                if name in stored.programs:
+                    decision.check(name)  # or no host would report the final snapshot
         changes = []
         needs_probe = False
         for session, since in self._since.items():
@@ -209,7 +213,7 @@ class Evictions:
         name, slot = instance
         if program is None or not program.is_wanted or slot not in decision.slots(name, program):
             return True
-        if program.everywhere:
+        if program.everywhere or decision.lists.why_not_withdraw(name):
             return False
         if program.task.once and not program.retry:
             is_due = program.has_schedule and run_due(program, entry.record, decision.wall)
