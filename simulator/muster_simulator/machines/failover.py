@@ -122,9 +122,9 @@ class FailoverCluster(ProgramCluster):
             self.heap.at(0.001, self.notify, host)
         super().send(host, machine, renew)
         if renew.extension.number and self.reaches(host, host) and self.rng.random() < STUCK:
-            self.heap.at(self.rng.uniform(0.0, 8.0), self._stuck_renewal, host, machine, renew)
+            self.heap.at(self.rng.uniform(0.0, 8.0), self.stuck_renewal, host, machine, renew)
 
-    def _stuck_renewal(
+    def stuck_renewal(
         self, host: WorkerHost, machine: WorkerMachine, renew: exchange.WorkerRenewal
     ) -> None:
         """A renewal has waited in the stream to a voter, which may lead by now."""

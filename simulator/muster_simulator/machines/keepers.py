@@ -48,6 +48,7 @@ from muster_simulator.machines.volumes_swarm import VolumesCluster
 from muster_simulator.machines.worker_hosts import HostProcess, WorkerHost
 
 PORT: Final = 7416
+HANG_MAX_S: Final = 15.0
 READ_DELAY_S: Final = 0.02
 """A worker reads the acknowledgements of this time together."""
 
@@ -67,6 +68,10 @@ class HostState:
     """Its programs end only with their worker."""
     is_old: bool = False
     """Its worker is of a release without keepers."""
+    hangs_after_beat: bool = False
+    """After its next heartbeat, the worker hangs until its lease has ended."""
+    renewal: exchange.WorkerRenewal | None = None
+    """The newest one of its worker."""
     beats_to: tuple[NodeId, ...] = ()
     """The keepers to which its worker's session sends heartbeats."""
 
@@ -159,9 +164,10 @@ class KeepersCluster(VolumesCluster, FailoverCluster):
             self.heap.at(0.001, self._configure_worker, host)
         version = features.FAST_FAILOVER.worker_version if state.is_old else renew.version
         renew = replace(renew, version=version, is_disk_hanging=state.is_disk_hanging)
+        state.renewal = renew
         super().send(host, machine, renew)
         if len(machine.lease.obeyed) > 1 and self.has_daemon(host) and self.rng.random() < STUCK:
-            self.heap.at(self.rng.uniform(0.0, 8.0), self._stuck_renewal, host, machine, renew)
+            self.heap.at(self.rng.uniform(0.0, 8.0), self.stuck_renewal, host, machine, renew)
 
     def _is_news(self, before: exchange.WorkerRenewal, renew: exchange.WorkerRenewal) -> bool:
         old, new = (
@@ -221,7 +227,12 @@ class KeepersCluster(VolumesCluster, FailoverCluster):
         if not isinstance(effect, exchange.SendBeats):
             super()._do(host, machine, effect)
             return
-        self.states[host].beats_to = tuple(beat.keeper for _, beat in effect.beats)
+        state = self.states[host]
+        if state.hangs_after_beat:
+            state.hangs_after_beat = False
+            left_s = min(HANG_MAX_S, machine.lease.ends_at - host.boot(self.heap.now))
+            self.hang_worker(host, left_s / host.rate + 0.01)
+        state.beats_to = tuple(beat.keeper for _, beat in effect.beats)
         for _, beat in effect.beats:
             if beat.session in self._over:
                 raise Violated("revived", f"{beat.session[:8]} goes on after its end")

@@ -121,7 +121,8 @@ class KeepersRun(FailoverRun):
         rng = self._rng
         return {
             **super()._fault_table(),
-            "setting": lambda host: self.cluster.set_failover(host, rng.choice(SETTINGS_S)),
+            "setting": self._change_failover,
+            "hang": lambda host: rng.choice((self._hang, self._hang_past_the_end))(host),
             "keeper-restart": lambda host: self._end_keepers([host], 0.05),
             "dead-keepers": lambda _: self._end_keepers(self._some_hosts(), self._for_s()),
             "blocked-keepers": lambda _: self._set(self._some_hosts(), "is_blocked", self._for_s()),
@@ -157,6 +158,19 @@ class KeepersRun(FailoverRun):
         for host in hosts:
             self.cluster.states[host].keeper = None
             self._later(for_s, self.cluster.start_keeper, host)
+
+    def _change_failover(self, host: WorkerHost) -> None:
+        """A renewal with the earlier terms may be the first that the next leader gets."""
+        renewal = self.cluster.states[host].renewal
+        self.cluster.set_failover(host, self._rng.choice(SETTINGS_S))
+        if renewal and host.machine and self._rng.random() < 0.5:
+            self._later(2.0, self._elect)
+            self._later(2.0, self.cluster.stuck_renewal, host, host.machine, renewal)
+
+    def _hang_past_the_end(self, host: WorkerHost) -> None:
+        """A worker without programs has no timer, and reads its acknowledgements just too late."""
+        idle = next((each for each in self.cluster.hosts if not each.processes), host)
+        self.cluster.states[idle].hangs_after_beat = True
 
     def _stall_commits(self) -> None:
         self.cluster.commits_resume_at = self._heap.now + self._for_s()
@@ -195,6 +209,7 @@ class KeepersRun(FailoverRun):
         cluster.cut = {}
         for host, state in cluster.states.items():
             host.is_cut = state.is_blocked = state.is_disk_hanging = state.is_unkillable = False
+            state.hangs_after_beat = False
             cluster.daemon(host).is_voter = True
         if self._backup:
             self._recover()
@@ -230,7 +245,7 @@ class KeepersRun(FailoverRun):
         """The operator resumes at once, and switches off only the hosts that cannot be heard. The
         others join later, or lose their power."""
         cluster = self.cluster
-        survivors = self._some_hosts()[:2]
+        survivors = self._some_hosts()[: self._rng.choice((1, 1, 2))]
         cluster.restore(self._backup)
         cluster.change(Raise(features.KEEPERS.cluster_version))
         for host in cluster.hosts:
