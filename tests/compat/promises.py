@@ -350,6 +350,10 @@ def _settings(schema: Any) -> Iterator[str]:
             for name in (key, *filter(None, [old_names.get(key)])):
                 yield f"setting {name} = {field.default!r}"
                 yield from _accepted(f"setting {name}", field.type)
+    # Its type is any text, so only its parser knows the words.
+    timeout_of = internal("muster_protocol.programs.failover").timeout_of
+    words = filter(timeout_of, ("default", "fast"))
+    yield from (f"setting cluster.failover takes {word}" for word in words)
 
 
 if __name__ == "__main__":
