@@ -47,6 +47,10 @@ from muster_protocol.store.commands import Put
 from muster_protocol.types import NodeId
 from muster_protocol.volumes.start_rules import SEEN_INTERVAL_S, DataChoice, KnownData, choose
 
+RESUME_REPORT_TIMEOUT_S: Final = 20.0
+"""No host can report its data while a recovered cluster is on hold. So all get at least this time
+afterwards. Otherwise the first one would start a program, although another has newer data."""
+
 CHOOSE_INTERVAL_S: Final = 2.0
 """How often the leader checks whether other hosts should get the replicas of a program."""
 
@@ -70,6 +74,8 @@ class Replicas:
     def __init__(self, sessions: WorkerSessions, *, boot_s: float) -> None:
         self._known = KnownData(boot_s=boot_s)
         """The facts that the decisions about all programs share."""
+        self._boot_began = 0.0
+        """After a hold, the hosts' time to boot counts from here at the earliest."""
         self.orders: dict[int, DataOrder] = {}
         """For each program that runs with data, by epoch. A new leader has none at first, and the
         hosts go on as before."""
@@ -111,11 +117,13 @@ class Replicas:
     ) -> list[PlannedChange]:
         """Begin a decision: choose who gets replicas of the running programs. Returns the changes
         that store the newest replicas."""
+        if self._stored.is_held:
+            self._boot_began = wall - max(0.0, self._known.boot_s - RESUME_REPORT_TIMEOUT_S)
         self._known = replace(
             self._known,
             members=names,
             name=self._hosts.name,
-            quorate_since=quorate_since,
+            quorate_since=max(quorate_since, self._boot_began),
             cluster=self._stored.cluster,
             revision=self._stored.revision,
             wall=wall,

@@ -256,8 +256,9 @@ class WorkerSessions:
             replaced = worker.renew.replaces
             self._expiry.end(old for old in replaced if self._is_of(worker.node, old, stored))
         closing = [session for session in self._expiry.ending if session in stored]
-        for session in closing:
-            self._ended_at.setdefault(session, self.ran_until(session, stored, now))
+        for session in closing:  # a recovered store may lack the terms of a session
+            ran_until = now if records.is_held else self.ran_until(session, stored, now)
+            self._ended_at.setdefault(session, ran_until)
         return closing
 
     def _end_if_over(
