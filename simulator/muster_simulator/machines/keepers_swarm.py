@@ -111,7 +111,7 @@ class KeepersRun(FailoverRun):
         if "recovery" in options.faults:
             self._heap.at(rng.uniform(0.0, options.for_s), self._keep_backup)
         if options.faults[0] in EVICTING:
-            self._heap.at(6.0, self._host_faults[0], self._victim)
+            self._heap.at(8.0, self._break_a_holder, self._host_faults.pop(0))
         self._heap.at(1.0, self._keep_electing)
 
     def _make_cluster(self, **options: Any) -> KeepersCluster:
@@ -130,8 +130,8 @@ class KeepersRun(FailoverRun):
             "stale-leader": lambda _: self._elect_unnoticed(),
             "pause": lambda _: self._pause(),
             "confirmed-off": self._confirm_off,
-            "dead-daemon": lambda host: self._end_daemon(host, rng.uniform(28.0, 60.0)),
-            "hanging-disk": lambda host: self._set([host], "is_disk_hanging", rng.uniform(28, 60)),
+            "dead-daemon": lambda host: self._end_daemon(host, rng.uniform(32.0, 60.0)),
+            "hanging-disk": lambda host: self._set([host], "is_disk_hanging", rng.uniform(32, 60)),
             "unkillable": self._evict_in_vain,
         }
 
@@ -197,6 +197,14 @@ class KeepersRun(FailoverRun):
             put = Put(FENCES + host.node, record_bytes(fence))
             self._later(self._for_s(), self.cluster.change, put)
 
+    def _break_a_holder(self, fault: Callable[[WorkerHost], None]) -> None:
+        sessions = self.cluster.stored().sessions.values()
+        kept = [each.record.node for each in sessions if each.record.terms.keepers]
+        if holders := [host for host, _ in self.cluster.running() if host.node in kept]:
+            fault(self._rng.choice(holders))
+        else:
+            self._later(2.0, self._break_a_holder, fault)
+
     def _evict_in_vain(self, host: WorkerHost) -> None:
         self._end_daemon(host, self._options.for_s)
         self._set([host], "is_unkillable", self._options.for_s)
@@ -254,14 +262,17 @@ class KeepersRun(FailoverRun):
             cluster.wake_up(host)
             cluster.states[host].cluster = cluster.id
             cluster.start_daemon(host)
+        known = [each.revision for each in cluster.stored().allocations.values()]
         cluster.resume()
         self._wait(25.0)
         others = [host for host in cluster.hosts if host not in survivors]
         for host in others:
             if not any(each.node in cluster.states[host].beats_to for each in survivors):
                 cluster.reboot(host)
-        self._wait(self._rng.uniform(0.0, 25.0))
-        if self._rng.random() < 0.5:
+        self._wait(self._rng.uniform(5.0, 20.0))
+        # Nobody can announce the loss of a run that the store lacks, so its host has to return.
+        runs = [each.mark.term for disk in cluster.disks.values() for each in disk.values()]
+        if self._rng.random() < 0.5 and (not runs or max(runs) in known):
             for host in others:
                 cluster.reboot(host)
             self._wait(BOOT_S / 2)
