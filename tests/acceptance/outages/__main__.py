@@ -39,8 +39,9 @@ from systemd.report import Report
 from systemd.runner import passes, run_inside
 from systemd.trees import cache_directory
 
-FULL_CLUSTERS: Final = 8
-FULL_AFTERMATH_S: Final = 35.0
+FULL_CLUSTERS: Final = 7
+"""Each takes about a fifth of a core, and 18 of the 128 inotify instances that root usually has."""
+FULL_AFTERMATH_S: Final = 15.0
 SHORT_AFTERMATH_S: Final = 8.0
 """The records go on for so long after the recovery, which must not stop programs either."""
 
