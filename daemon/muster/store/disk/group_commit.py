@@ -50,7 +50,7 @@ class GroupCommit:
         self.seconds = Histogram()
         """How long commits took, until the event loop knew that the data was synced."""
         self.began_at = 0.0
-        """When the disk got the present commit; 0 if it has taken all."""
+        """When the disk got the present commit or mark; 0 if it has taken all."""
 
     def begin(self) -> None:
         """Begin to sync the journal's new records. If the disk is busy, they follow after that."""
@@ -85,11 +85,11 @@ class GroupCommit:
             self._may_begin = True
             self.begin()
         self._may_begin = True
+        began_at, self.began_at = self.began_at, 0.0
         if self._journal.is_committing:  # otherwise it was a mark
             self._journal.end_commit()
             self._ended_at = self._clock.now()
-            self.seconds.observe(self._ended_at - (full_since or self.began_at))
-            self.began_at = 0.0
+            self.seconds.observe(self._ended_at - (full_since or began_at))
             self._needs_mark.set()
             self._on_durable()
 
@@ -115,3 +115,4 @@ class GroupCommit:
             if self._may_begin and (work := self._journal.begin_mark()) is not None:
                 self._syncer.begin(work, kind="mark")
                 self._may_begin = False
+                self.began_at = self._clock.now()  # if it hangs, no commit can begin

@@ -93,6 +93,14 @@ async def test_a_mark_follows_a_quiet_second_and_holds_no_record_back(autojump_c
     assert bench.after_a_power_cut() == 2
 
 
+async def test_a_mark_is_timed_because_the_disk_may_hang_in_it(autojump_clock):
+    async with running() as bench:
+        await trio.sleep(MARK_AFTER_S - 0.5 * SYNC_S)
+        assert bench.commits.began_at == pytest.approx(trio.current_time() - 0.5 * SYNC_S)
+        await trio.sleep(SYNC_S)
+        assert (bench.commits.seconds.count, bench.commits.began_at) == (1, 0.0)
+
+
 async def test_a_commit_waits_for_space_and_nothing_is_durable_before(autojump_clock):
     async with running() as bench:
         bench.disk.fail("write", error=errno.ENOSPC, times=2)
