@@ -19,7 +19,7 @@ from collections.abc import Sequence
 from typing import Final, NoReturn
 
 from muster.base.config import paths
-from muster.base.datagrams import RECEIVE_BYTES_MAX, bound_socket
+from muster.base.datagrams import receive_request, send_reply, serving_socket
 from muster.base.linux import exit_without_linux
 from muster.version import __version__
 from muster_protocol.base.wire.keepers import KEEPER_SETTINGS, KeeperSettings, signed, verified
@@ -82,7 +82,7 @@ class _Server:
             self._serving = keeper = udp = None
         if udp is None:
             try:
-                udp = bound_socket(new.bind)
+                udp = serving_socket(new.bind)
             except OSError as error:
                 self._log(f"cannot bind UDP {new.bind}: {error.strerror}; see node.keeper_port")
                 return
@@ -104,10 +104,10 @@ class _Server:
 def _answer(settings: KeeperSettings, keeper: Keeper, udp: socket.socket, *, until: float) -> None:
     while time.monotonic() < until:
         try:
-            packet, source = udp.recvfrom(RECEIVE_BYTES_MAX)
-            reply = keeper.answer(verified(packet, settings.keys), now=time.monotonic())
+            request = receive_request(udp)
+            reply = keeper.answer(verified(request.packet, settings.keys), now=time.monotonic())
             if reply is not None:
-                udp.sendto(signed(reply, settings.keys), source)
+                send_reply(udp, request, signed(reply, settings.keys))
         except (OSError, RemoteError):
             continue  # nothing came, the packet was not authentic, or the reply is lost
 
