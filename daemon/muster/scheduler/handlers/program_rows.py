@@ -105,6 +105,7 @@ class ProgramRows:
         self._gpus_in_use = gpus_in_use(overview)
         self._terms = {each.node: each.terms for each in overview.leases}
         self._overdue = {each.session: each for each in overdue_leases(overview)}
+        self._heard = {each.session for each in overview.leases if each.is_alive}
         self._names = node.names()
         self._members = {member.id: member for member in node.members()}
         self._wall = node.clock.wall()
@@ -314,11 +315,13 @@ class ProgramRows:
         if (lease := self._overdue.get(allocation.session)) is not None:
             problem = overdue_note(lease)
             condition = Down.of(problem)
-            state = state if lease.is_alive and view.state is not None else "waiting"
+            state = state if lease.is_alive else "waiting"
         elif member is not None and member.state not in PRESENT:
             problem = say(Code.UNRESPONSIVE)
             condition = Down.of(problem)
             state = "waiting" if view.state is None else state
+        if view.state is None and problem and allocation.session in self._heard:
+            state = "running"  # a new leader has no report, but the keepers hear its worker
         # For an idle instance, `ended` and `next_wall` say more than the note.
         is_idle = state == "scheduled" or (program is not None and is_over(program, allocation))
         is_unresponsive = code_of(problem) is Code.UNRESPONSIVE

@@ -460,7 +460,8 @@ class ProgramHandlers(LeaderHandlers):
         # A lease with the first terms ends within seconds, and an older leader would not close it.
         leases = {each.node: each for each in overview.leases if each.terms.number}
         names = self._node.names()
-        nodes = (*waiting, *leases)
+        # A reinstalled host has a second node of the same name, which renews.
+        nodes = (*waiting, *sorted(leases, key=lambda each: -leases[each].unanswered_s))
         node = next((each for each in nodes if params.node in (each, names.get(each))), None)
         if node is None:
             raise Refused("conflict", f"no program waits until {params.node} is fenced")

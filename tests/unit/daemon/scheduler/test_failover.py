@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from muster.scheduler.handlers.program_rows import ProgramRows
 from muster_protocol.control.bases import DoneResult
 from muster_protocol.control.failover import FailoverResult, HostLeaseRow, PauseRow
 from muster_protocol.errors import Refused
@@ -142,9 +143,25 @@ async def test_a_new_leader_does_not_call_a_program_down_whose_worker_is_heard()
     overview = replace(overview, instances=(replace(overview.instances[0], state=None),))
     (host,) = lease_problems(overview, site.node.names(), (), wall=100.0)
     assert host.text.startswith("h1 still runs web, but its musterd")
+    assert ProgramRows(site.node, overview).program("web").state == "running"
     downtime = Downtime()
     for now in (0.0, 20.0):
         assert downtime.escalated([host], overview, now=now, wall=100.0 + now) == [host]
+
+
+class ReinstalledSite(Site):
+    """h1 has come back with an empty disk, as another node."""
+
+    async def overview(self, *args: Any, **more: Any) -> Overview:
+        overview = await super().overview(*args, **more)
+        return replace(overview, leases=(LeaseView(NODE, "new", PAUSED), *overview.leases))
+
+
+async def test_a_confirmation_means_the_former_node_of_a_reinstalled_host() -> None:
+    site = await ReinstalledSite().begin()
+    names = {**site.node.names(), NODE: "h1"}
+    site.node.names = lambda: names
+    assert (await site.ask("hosts.confirm", node="h1")).message == "web may start elsewhere"
 
 
 def listed(**host: Any) -> FailoverResult:
