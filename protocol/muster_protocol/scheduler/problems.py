@@ -38,6 +38,7 @@ from muster_protocol.scheduler.overview import (
 )
 from muster_protocol.scheduler.progress_notes import reworded
 from muster_protocol.scheduler.rollout import MIN_HEALTHY_S
+from muster_protocol.store.leases import EXPIRY_TIMEOUT_S
 from muster_protocol.types import NodeId, Severity
 from muster_protocol.units import rounded_duration
 from muster_protocol.volumes.start_rules import is_lost, known_losses
@@ -113,6 +114,7 @@ def problems_of_programs(
                     *_of_idle_image(program, instance, view),
                     *_of_replicas(program, instance, view, names, wall),
                     *_of_lost_changes(program, instance, overview, names),
+                    *_of_failover_time(program, instance, overview),
                 ]
     for node, instances in unfenced(overview).items():
         last = overview.fences.get(node)
@@ -399,6 +401,26 @@ def _of_replicas(
         severity = Severity.INFO if is_syncing else Severity.WARNING
         text += f": {reason}" if reason else ""
         yield Problem(f"data:{name}", "", severity, text, f"muster data {name}", since)
+
+
+def _of_failover_time(
+    program: Program, instance: InstanceView, overview: Overview
+) -> Iterator[Problem]:
+    """A host that is cut off writes until its lease ends, so the failover time counts as loss."""
+    name = instance.name
+    rules = program.data or DataRules()
+    for lease in overview.leases:
+        timeout_s = lease.terms.timeout_s
+        if lease.session != instance.allocation.session or lease.terms.pause:
+            continue
+        loss_s = timeout_s + rules.every_s
+        if timeout_s > EXPIRY_TIMEOUT_S and rules.copies and 0 < rules.max_loss_s <= loss_s:
+            text = (
+                f"{name} may not fail over: with a failover time of {timeout_s:g} s, it could lose "
+            )
+            text += f"{loss_s:g} s of changes, and --max-loss is {rules.max_loss_s:g} s"
+            fix = f"raise --max-loss of {name}, or shorten cluster.failover"
+            yield Problem(f"data:{name}", "", Severity.WARNING, text, fix, program.declared_wall)
 
 
 def _of_lost_changes(

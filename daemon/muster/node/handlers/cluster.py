@@ -30,6 +30,7 @@ from muster_protocol.control.failover import LeaseState
 from muster_protocol.control.store import PartitionResult
 from muster_protocol.errors import OutcomeUnknown, Refused, UsageError
 from muster_protocol.membership.member import MemberView
+from muster_protocol.store.leases import EXPIRY_TIMEOUT_S
 
 if TYPE_CHECKING:
     from muster.membership.failure import FailureDetector
@@ -81,11 +82,8 @@ class ClusterHandlers(Handlers[Ports]):
         if not (is_alone or params.force) and (reason := await why_blobs_need(self._node, me)):
             fix = f"first muster drain {self._node.name}, or use --force"
             raise Refused("conflict", f"{reason}: {fix}")
-        hosting = self._node.worker_link()
-        has_programs = hosting is not None and bool(hosting.states)
-        if has_programs and not params.force and lease_state(self._node) is LeaseState.PAUSED:
-            reason = "failover is paused, so this host's programs would not start elsewhere"
-            raise Refused("conflict", f"{reason}: first muster failover resume, or use --force")
+        if not (is_alone or params.force):
+            self._check_programs_move()
         shared = None if is_alone or params.force else self._node.shared_data()
         if shared is not None and (lost := await shared.hand_over(SHARED_HAND_OVER_TIMEOUT_S)):
             what = "change" if lost == 1 else f"{lost} changes"
@@ -114,6 +112,20 @@ class ClusterHandlers(Handlers[Ports]):
         if voters == [self._node.me]:
             return m.DoneResult(message=LAST_VOTER)
         return m.DoneResult(message="this node leaves the cluster, then its daemon stops")
+
+    def _check_programs_move(self) -> None:
+        """The programs of a host that leaves start elsewhere after its failover time. Errors:
+        Refused if that is long."""
+        hosting = self._node.worker_link()
+        if hosting is None or hosting.renewal is None or not hosting.states:
+            return
+        if lease_state(self._node) is LeaseState.PAUSED:
+            reason = "failover is paused, so this host's programs would not start elsewhere"
+            raise Refused("conflict", f"{reason}: first muster failover resume, or use --force")
+        if (timeout_s := hosting.renewal.lease.terms.timeout_s) > EXPIRY_TIMEOUT_S:
+            reason = f"this host's programs would be down for {timeout_s:g} s"
+            fix = f"first muster drain {self._node.name}, or use --force"
+            raise Refused("conflict", f"{reason}: {fix}")
 
     async def forget(self, params: m.ForgetParams, caller: Caller) -> m.DoneResult:
         failure = self._failure()
