@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from muster_protocol.errors import UsageError
 from muster_protocol.programs import ingress
+from muster_protocol.programs.host_ports import floating_ip
 from muster_protocol.programs.options import ROWS
 from muster_protocol.programs.records import START_GRACE_S, DataRules, Program, Task, record_bytes
 from muster_protocol.programs.routes import routed_ports
@@ -167,6 +168,14 @@ def check_no_overlap(name: str, programs: Mapping[str, Program], before: Program
         for directory in other_task.volume:
             if any(overlap(directory, each) for each in task.volume):
                 raise UsageError(f"{other} has its data in {directory}: name another directory")
+
+
+def exclusive_claims(program: Program) -> tuple[str, ...]:
+    """The address and the units of a program, as far as only one host may have them at a time."""
+    task = program.task
+    address = [floating_ip(task)] if task.address else []
+    is_single = program.replicas == 1 and not program.everywhere
+    return (*address, *sorted(_units(task) if is_single and (task.unit or task.members) else ()))
 
 
 def _units(task: Task) -> set[str]:

@@ -710,6 +710,8 @@ class Allocation(Record, frozen=True, kw_only=True):
     """The grants of the version that it runs, from `features.OWN_GRANTS` on."""
     ports: tuple[str, ...] = ()
     """The `claimed_ports` of that version, from `features.PORTS` on."""
+    claims: tuple[str, ...] = ()
+    """Its `exclusive_claims`, from `features.KEEPERS` on."""
 
 
 class Update(Record, frozen=True, kw_only=True):

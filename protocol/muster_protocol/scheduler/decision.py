@@ -84,6 +84,11 @@ class Decision:
         self._previous_checks = checks
         self._nodes = dict.fromkeys(entry.record.node for entry in stored.sessions.values())
         """The nodes with a worker, also those that have not reported to this leader yet."""
+        self._silent_nodes = self._nodes.keys() - (
+            entry.record.node
+            for key, entry in stored.sessions.items()
+            if key not in sessions.silent
+        )
 
         self.changes: list[PlannedChange] = []
         self.written: dict[InstanceKey, None] = {}
@@ -134,16 +139,26 @@ class Decision:
 
     def slots(self, name: str, program: Program) -> list[str]:
         """The slots of the instances that there should be. A program that runs everywhere leaves
-        out those hosts where an operator does not want it."""
+        out those hosts where an operator does not want it, and gets no new slot on a silent one."""
         slots = instances.slots_of(program, self._nodes)
         if not program.everywhere:
             return slots
+        if name in self.stored.programs:  # otherwise this decision lacks its allocations
+            known = self.stored.allocations
+            slots = [
+                each for each in slots if each not in self._silent_nodes or (name, each) in known
+            ]
         return [slot for slot in slots if not self.hosts.why_not_here(name, program, slot)]
 
     def allocation(self, instance: InstanceKey) -> Allocation:
         """The stored allocation of an instance; an empty one if it has none."""
         entry = self.stored.allocations.get(instance)
         return entry.record if entry is not None else Allocation()
+
+    def is_silent(self, instance: InstanceKey) -> bool:
+        """Whether a session holds this instance that gets no orders, and whose reports are stale.
+        That may last for hours, so nothing should wait for it."""
+        return self.allocation(instance).session in self._sessions.silent
 
     def state(self, instance: InstanceKey) -> InstanceState | None:
         """What the worker that holds an instance reports of it."""

@@ -249,6 +249,17 @@ class ListHolders:
                 return self._reason("the ingress", front)
         return ""
 
+    def why_not_move(self, name: str) -> Reason:
+        """Why a program should keep its host and port: an ingress sends its clients there, and may
+        not learn of a change. "" if there is no such ingress."""
+        for front in self._fronts.values():
+            is_current = front.is_known and self._now - front.asked_at < SILENT_AFTER_S
+            if is_current or self._is_old(front):
+                continue
+            if any(each.program == name and not each.address for each in front.at(*front.places)):
+                return self._reason("the ingress", front)
+        return ""
+
     def _reason(self, what: str, holder: _Holder) -> Reason:
         host = self._names.get(holder.node, holder.node[:8])
         return say(Code.STILL_LISTED, holder=what, host=host)

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 
 from muster_protocol.base import features
 from muster_protocol.programs.addresses import address_conflicts
+from muster_protocol.programs.declare import exclusive_claims
 from muster_protocol.programs.exchange import InstanceState, Phase
 from muster_protocol.programs.host_ports import claimed_ports
 from muster_protocol.programs.reasons import Code, Plain, Reason, code_of
@@ -140,7 +141,7 @@ class Plan:
             instance not in self._wanted
             or self._stored.is_evicted(entry)
             or entry.revision in self._decision.lists.overdue
-            or self._must_leave(instance, allocation)
+            or (self._must_leave(instance, allocation) and self._may_leave(instance, allocation))
         ):
             self._decision.leaving[instance] = None
         else:
@@ -224,6 +225,27 @@ class Plan:
         choice = self.find_host(instance, allocation)
         return choice is not None and choice.node != allocation.node
 
+    def _may_leave(self, instance: InstanceKey, allocation: Allocation) -> bool:
+        """Whether a planned stop can begin. It takes the instance away from its clients, so its
+        worker has to get the order, and the ingress has to find its successor."""
+        decision = self._decision
+        reason: Reason = ""
+        if decision.is_silent(instance):
+            reason = say(Code.UNRESPONSIVE)
+        elif instance not in decision.previous_leaving and not self._keeps_place(
+            instance, allocation
+        ):
+            reason = decision.lists.why_not_move(instance[0])
+        if reason:
+            decision.notes[instance] = reason
+        return not reason
+
+    def _keeps_place(self, instance: InstanceKey, allocation: Allocation) -> bool:
+        """Whether the successor of a leaving instance will have the same host and ports."""
+        target = self._hosts.ports.targets.get(instance, allocation.node)
+        ports = claimed_ports(self._kinds[instance[0]].program)
+        return target == allocation.node and set(allocation.ports) <= set(ports)
+
     def _stays_for_update(self, instance: InstanceKey, allocation: Allocation) -> bool:
         """Whether an outdated group replaces only some members, now or once its host is ready."""
         decision = self._decision
@@ -282,6 +304,9 @@ class Plan:
         if choice is not None and allocation.unfenced:
             decision.notes[instance] = decision.fencing.wait(name, allocation)
             choice = None
+        if choice is not None and (reason := self._why_still_held(name)):
+            decision.notes[instance] = reason
+            choice = None
         if choice is not None and (reason := self._why_still_listed(name, choice.node)):
             decision.notes[instance] = reason
             choice = None
@@ -301,6 +326,19 @@ class Plan:
         program = self._kinds[name].program
         is_gated = self._starts_gated(name)
         return self._decision.lists.why_not_start(name, program, node, is_gated=is_gated)
+
+    def _why_still_held(self, name: str) -> Reason:
+        """Why a program cannot have its address or unit yet: another one has given it up, but the
+        instance with it has not ended. On a silent host, that may take hours."""
+        for claim in exclusive_claims(self._kinds[name].program):
+            for (other, _), entry in self._stored.allocations.items():
+                held = entry.record
+                if other == name or not held.session or claim not in held.claims:
+                    continue
+                kind = self._kinds.get(other)
+                if kind is None or claim not in exclusive_claims(kind.program):
+                    return Plain(f"{other} still has {claim} on {self._hosts.name(held.node)}")
+        return ""
 
     def _why_on_hold(self) -> Reason:
         """Why no program starts in a recovered or restored cluster; "" if they do."""
@@ -329,6 +367,8 @@ class Plan:
             after = replace(after, may=kind.program.task.may)
         if features.PORTS.in_cluster(decision.cluster_version):
             after = replace(after, ports=claimed_ports(kind.program))
+        if features.KEEPERS.in_cluster(decision.cluster_version):
+            after = replace(after, claims=exclusive_claims(kind.program))
         after = decision.fencing.marked(kind.program, after, session)
         for constraint in self._constraints[name]:
             after = constraint.assigned(allocation, after)

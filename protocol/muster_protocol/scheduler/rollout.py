@@ -54,8 +54,8 @@ def is_its_turn(
     decision: Decision, search: HostSearch, instance: InstanceKey, program: Program
 ) -> bool:
     """Whether this instance may stop now to get the new version, because all others are available.
-    Those that no host can run do not count. One that has never become healthy may stop at any time:
-    two of them would wait for each other for ever."""
+    Those that no host can run do not count, nor do those of silent hosts. One that has never become
+    healthy may stop at any time: two of them would wait for each other for ever."""
     name, own_slot = instance
     if isinstance(decision.condition(instance), Starting):
         return True
@@ -63,7 +63,7 @@ def is_its_turn(
         other = name, slot
         if slot == own_slot or _is_available(decision, other, program):
             continue
-        if not _has_no_host(decision, search, other, program):
+        if not (decision.is_silent(other) or _has_no_host(decision, search, other, program)):
             which = decision.hosts.name(slot) if program.everywhere else f"instance {slot}"
             decision.notes[instance] = Plain(KEEPS_EARLIER.format(which))
             return False

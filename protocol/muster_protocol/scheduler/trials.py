@@ -1,7 +1,7 @@
 """The leader's verdicts on new versions, and automatic rollbacks. `programs.rollouts` has the
 record.
 
-A trial passes when each instance that has a host is healthy. It fails when
+A trial passes when each instance on a responsive host is healthy. It fails when
 
 - an instance of the new version fails: it exits, or its health check ends it;
 - a new member with `restart = "no"` fails;
@@ -223,6 +223,8 @@ class _Trial:
 
     def _has_no_host(self, instance: InstanceKey) -> bool:
         decision = self.decision
+        if decision.is_silent(instance):
+            return True
         allocation = decision.allocation(instance)
         is_queued = instance in decision.awaiting_gpus and not has_failures(
             self.program, allocation

@@ -6,7 +6,9 @@ import pytest
 from msgspec.structs import replace
 
 from muster_protocol.programs.listings import Receipt
+from muster_protocol.programs.records import MOVES, record_bytes
 from muster_protocol.scheduler.list_holders import NAMES_TIMEOUT_S
+from muster_protocol.store.commands import Put
 from testkit.routes_swarm import INGRESS, RoutesCluster, RoutesRun, site
 
 ON_H1 = {"on": ("h1",)}
@@ -127,3 +129,16 @@ def test_an_announced_port_waits_for_dns_unless_both_programs_share_it(is_remove
     cluster.put("b", program)
     cluster.run(4.0)
     assert started(cluster) == expected
+
+
+@pytest.mark.parametrize("has_address", [False, True])
+def test_a_site_does_not_move_to_where_a_silent_ingress_would_not_find_it(has_address):
+    program = site("a", prefer=("h1",))
+    cluster = serving(ingress=INGRESS, a=with_address(program) if has_address else program)
+    cluster.fronts[0].hangs_until = cluster.heap.now + 9.0
+    cluster.run(3.5)
+    cluster.change(Put(f"{MOVES}a/0", record_bytes("h2")))
+    cluster.run(5.0)
+    assert (cluster.hosts[1].node in cluster.ask(routes=True).routes[0].nodes) != has_address
+    cluster.run(30.0, lambda: started(cluster))
+    assert started(cluster) == ["a"]
