@@ -18,6 +18,7 @@ class LeaseState(enum.StrEnum):
     KEEPERS = "keepers"
     LEADER = "leader"
     PAUSED = "paused"
+    LAPSING = "lapsing"
     NONE = "none"
 
 
@@ -25,6 +26,7 @@ LEASE_TEXTS: Final[Mapping[str, str]] = {
     LeaseState.KEEPERS: "from the keepers, so programs run on without a leader or musterd",
     LeaseState.LEADER: "from the leader, not from keepers, so programs stop without a leader",
     LeaseState.PAUSED: "holds until the pause ends, also without a network",
+    LeaseState.LAPSING: "too few keepers answer, so programs stop before the failover time is over",
     LeaseState.NONE: "none, until a leader answers",
 }
 

@@ -217,6 +217,13 @@ class StatusResult(Result, frozen=True, kw_only=True):
         return list(dict.fromkeys(names))
 
     @property
+    def _lacks_disks(self) -> bool:
+        """Whether so many disks hang that the other voters are no majority."""
+        errors = (each for each in self.problems if each.severity is Severity.ERROR)
+        hanging = len({each.node for each in errors if each.key == "sync"})
+        return hanging > 0 and self.voters_reachable - hanging <= self.voters_total // 2
+
+    @property
     def word(self) -> str:
         """The verdict for operators. Programs know an election by `standing`."""
         return "ELECTING" if self.standing == "electing" else self.verdict
@@ -229,6 +236,8 @@ class StatusResult(Result, frozen=True, kw_only=True):
                 return "Everything works. There is nothing to do."
             case "HEALTHY":
                 return "The cluster works. Look at this when you have time."
+            case "DEGRADED" if self._lacks_disks:
+                return "Too many disks hang: writes wait, and nothing starts or moves."
             case "DEGRADED" if self.failing:
                 return f"Not all programs work: {', '.join(self.failing)}."
             case "DEGRADED" if (

@@ -695,7 +695,9 @@ class FailoverRow(Result, frozen=True, kw_only=True):
             return "paused"
         if self.why:
             return f"after {self.timeout_s:g} s, because {self.why} (setting: {self.setting})"
-        return f"after {self.timeout_s:g} s ({self.setting})"
+        return f"after {self.timeout_s:g} s" + (
+            f" ({self.setting})" if self.setting.isalpha() else ""
+        )
 
 
 class HostRow(Result, frozen=True, kw_only=True):

@@ -82,7 +82,7 @@ def overdue_note(lease: LeaseView) -> Reason:
     """The note for the instances of an overdue session."""
     reason = say(Code.UNRESPONSIVE)
     if lease.is_alive:
-        return with_text(reason, f"{reason}, but its worker keeps the programs running")
+        return with_text(reason, f"{reason}; its worker lives, but cannot report a crash")
     return with_text(reason, f"its host is silent, and {_why_open(lease)}")
 
 
@@ -117,9 +117,9 @@ def lease_problems(
         if not (programs := ", ".join(programs_under(overview, lease))):
             continue
         if lease.is_alive:
-            text = f"{name} still runs {programs}, but its musterd does not report to the leader"
-            text += ", so nothing is restarted there"
-            fix = f"on {name}: systemctl status musterd; muster doctor"
+            text = f"{name} still holds {programs}, but its musterd does not report to the leader"
+            text += ", so a crash there goes unnoticed"
+            fix = f"on {name}: muster status; systemctl status musterd"
         else:
             text = f"{name} is silent, and {programs} cannot start elsewhere: {_why_open(lease)}"
             fix = f"bring {name} back; or switch it off, then: muster fence --confirmed {name}"

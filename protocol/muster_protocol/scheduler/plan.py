@@ -379,6 +379,8 @@ class Plan:
             "is_planned": kind.has_planned_starts,
             **self._hosts.loss(after),
         }
+        if allocation.ended is not None and code_of(allocation.ended.reason) is Code.EVICTED:
+            fields["note"] = allocation.ended.why
         for constraint in self._constraints[name]:
             fields |= constraint.start_fields(allocation, choice.node)
         event = "cluster.agent.moved" if has_moved else "cluster.agent.started"

@@ -525,6 +525,8 @@ def _check(config: Config, layers: _Layers) -> None:
     _check_alerts(config.alerts, layers)
     _check_api(config.api, layers)
     _check_failover(config, layers)
+    if config.worker.socket == config.control.socket:
+        layers.fault("worker.socket", "is also control.socket", "choose another path")
     try:
         limits_of(config.health.limits)
     except UsageError as error:

@@ -10,6 +10,7 @@ from muster_protocol.control.failover import LeaseState
 from muster_protocol.health.problems import Problem
 from muster_protocol.programs.failover import Fallback, timeout_of
 from muster_protocol.programs.records import DECODERS, PAUSES
+from muster_protocol.programs.terms import majority_of
 from muster_protocol.store.leases import EXPIRY_TIMEOUT_S
 from muster_protocol.store.listing import items
 from muster_protocol.types import Severity
@@ -28,6 +29,10 @@ def lease_state(node: HealthContext) -> LeaseState | None:
     report = hosting.renewal.lease
     if report.pause:
         return LeaseState.PAUSED
+    keepers = report.terms.keepers
+    answering = [each for each in keepers if each.address and each not in report.silent]
+    if report.is_kept and len(answering) < majority_of(keepers):
+        return LeaseState.LAPSING
     return LeaseState.KEEPERS if report.is_kept else LeaseState.LEADER
 
 
@@ -58,5 +63,5 @@ def pause_problem(node: HealthContext) -> Problem | None:
     if not end and lease_state(node) is not LeaseState.PAUSED:
         return None
     text = f"failover is paused{end}: the programs of a host that dies stay down"
-    fix = "it ends by itself; at once: muster failover resume"
+    fix = "end it early: muster failover resume; if a host is off: muster fence --confirmed HOST"
     return Problem("paused", "", Severity.INFO, text, fix, wall)

@@ -62,6 +62,12 @@ def own_problems(node: HealthContext) -> list[Problem]:
     return [*node_problems(node), *leader_problems(node)]
 
 
+def _gist(problem: Problem) -> tuple[str, Severity, str]:
+    """What has to be reported at once. A silent host must not seem to hold a program that has
+    started elsewhere."""
+    return problem.key, problem.severity, problem.text if problem.key == "lease" else ""
+
+
 class SlowProblems:
     """Finds the problems for which a node has to ask or to compute: those of programs, and what
     writes, calls and signals wait for."""
@@ -90,9 +96,9 @@ class SlowProblems:
         while True:
             await self._is_urgent.wait()
             await self._node.clock.sleep(OUTAGE_INTERVAL_S)
-            before = {(each.key, each.severity) for each in self._programs}
+            before = {_gist(each) for each in self._programs}
             await self._read_programs()
-            if before != {(each.key, each.severity) for each in self._programs}:
+            if before != {_gist(each) for each in self._programs}:
                 return (*self._programs, *self._others)
 
     async def _read_programs(self) -> None:
@@ -113,7 +119,7 @@ class SlowProblems:
                 self._downtime = Downtime(was_blind=standing is not Standing.QUORATE)
             is_reported = now - self._led_at > HANDOVER_S  # by the next leader
             self._programs = () if is_reported else self._programs
-        if self._downtime.is_urgent(now):
+        if self._downtime.is_urgent(now) or any(each.key == "lease" for each in self._programs):
             self._is_urgent.set()
         elif self._is_urgent.is_set():
             self._is_urgent = trio.Event()

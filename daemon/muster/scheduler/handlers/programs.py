@@ -75,7 +75,12 @@ from muster_protocol.programs.records import (
 )
 from muster_protocol.scheduler.balance import Move
 from muster_protocol.scheduler.gpus import is_busy
-from muster_protocol.scheduler.lease_status import Contact, contact_of, programs_under
+from muster_protocol.scheduler.lease_status import (
+    Contact,
+    contact_of,
+    overdue_leases,
+    programs_under,
+)
 from muster_protocol.scheduler.overview import (
     DataView,
     HostView,
@@ -440,12 +445,18 @@ class ProgramHandlers(LeaderHandlers):
     async def hosts_fences(self, _params: NoParams, _caller: Caller) -> p.FencesResult:
         overview = await self._overview()
         names = self._node.names()
-        waiting = unfenced(overview)
+        waiting = {
+            node: (instances[0].allocation.unfenced, [each.name for each in instances])
+            for node, instances in unfenced(overview).items()
+        }
+        for lease in overdue_leases(overview):
+            if not lease.is_alive and (programs := programs_under(overview, lease)):
+                waiting[lease.node] = lease.session, programs
         rows = []
         for node in dict.fromkeys((*waiting, *overview.fences)):
             last = overview.fences.get(node)
-            programs = [instance.name for instance in waiting.get(node, ())]
-            if last is None or (programs and last.session != waiting[node][0].allocation.unfenced):
+            session, programs = waiting.get(node, ("", []))
+            if last is None or (programs and last.session != session):
                 last = Fence(session="", wall=0.0)
             rows.append(
                 p.FenceRow(
@@ -467,7 +478,9 @@ class ProgramHandlers(LeaderHandlers):
             raise Refused("conflict", f"no program waits until {params.node} is fenced")
         if node == self._node.me or any(member.id == node for member in self._node.others()):
             reason = f"{params.node} is not off, because its musterd answers"
-            raise Refused("conflict", f"{reason}: start muster-worker there, or switch it off")
+            if node not in leases or contact_of(leases[node]) is not Contact.RENEWING:
+                reason += ": start muster-worker there, or switch it off"
+            raise Refused("conflict", reason)
         if (lease := leases.get(node)) is None:
             session = waiting[node][0].allocation.unfenced
             programs = list(dict.fromkeys(instance.name for instance in waiting[node]))

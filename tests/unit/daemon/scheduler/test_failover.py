@@ -95,6 +95,12 @@ def test_a_host_confirms_only_what_it_obeys(is_paused: bool, lease: Any, ending:
     assert reason.endswith(ending) if ending else not reason
 
 
+@pytest.mark.parametrize(("is_alive", "rows"), [(False, [("h1", ["web"])]), (True, [])])
+async def test_the_fences_list_a_silent_host_that_holds_programs(is_alive, rows) -> None:
+    site = await Site(is_alive=is_alive).begin()
+    assert [(row.node, row.programs) for row in (await site.ask("hosts.fences")).fences] == rows
+
+
 async def test_a_confirmation_names_the_open_session() -> None:
     site = await Site().begin()
     (lease,) = (await site.overview(deadline=0.0)).leases
@@ -142,7 +148,7 @@ async def test_a_new_leader_does_not_call_a_program_down_whose_worker_is_heard()
     overview = await site.overview(deadline=0.0)
     overview = replace(overview, instances=(replace(overview.instances[0], state=None),))
     (host,) = lease_problems(overview, site.node.names(), (), wall=100.0)
-    assert host.text.startswith("h1 still runs web, but its musterd")
+    assert host.text.startswith("h1 still holds web, but its musterd")
     assert ProgramRows(site.node, overview).program("web").state == "running"
     downtime = Downtime()
     for now in (0.0, 20.0):

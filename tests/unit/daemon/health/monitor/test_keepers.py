@@ -11,9 +11,10 @@ from muster.base.config.schema import ClusterSection, Config
 from muster.health.commands.diagnosis import check_keepers
 from muster.health.commands.status import status_view
 from muster.health.monitor.keepers import KeeperProblems
-from muster.health.monitor.own_lease import ignored_time, pause_problem
+from muster.health.monitor.own_lease import ignored_time, lease_state, pause_problem
 from muster_protocol.base.wire.keepers import KEEPER_TAG
 from muster_protocol.base.wire.membership import MemberState, NodeMeta
+from muster_protocol.control import methods
 from muster_protocol.control.programs import FailoverRow
 from muster_protocol.health.problems import Problem
 from muster_protocol.membership.member import MemberView
@@ -99,3 +100,17 @@ def test_an_ignored_time_is_found(setting: str, cluster: int, worker: int, code:
 def test_a_node_without_a_replica_knows_of_the_pause_from_its_worker() -> None:
     assert pause_problem(node_with(LeaseReport())) is None
     assert pause_problem(node_with(LeaseReport(pause=7))).text.startswith("failover is paused")
+
+
+@pytest.mark.parametrize(("silent", "state"), [(0, "keepers"), (1, "keepers"), (2, "lapsing")])
+def test_a_lease_is_lapsing_without_a_majority_of_the_keepers(silent: int, state: str) -> None:
+    keepers = tuple(KeeperAddress(member(n).id, member(n).address) for n in (1, 2, 3))
+    report = LeaseReport(Terms(1, keepers), is_kept=True, silent=keepers[:silent])
+    assert lease_state(node_with(report)) == state
+
+
+@pytest.mark.parametrize("hanging", [["n1"], ["n1", "n2"]])
+def test_the_cluster_is_not_said_to_work_while_most_disks_hang(hanging: list[str]) -> None:
+    problems = [methods.Problem(what="it hangs", next="", key="sync", node=n) for n in hanging]
+    status = a_status(verdict="DEGRADED", problems=problems, voters_total=3, voters_reachable=3)
+    assert status.meaning.startswith("The cluster works") == (len(hanging) == 1)
