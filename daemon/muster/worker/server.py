@@ -22,6 +22,7 @@ import trio
 
 from muster.base.installation import read_stamp
 from muster.base.logs import Logger
+from muster.base.polling import until_poll
 from muster.base.world import Clock, Offload
 from muster.runtime.lines import Frames
 from muster.worker.output.logs import Logs, Tail
@@ -130,7 +131,7 @@ class Server(msgspec.Struct, eq=False, kw_only=True):
                     path = Path(listener.getsockname())
                     restored = None
                     while restored is None:
-                        await self.clock.sleep(SOCKET_POLL_INTERVAL_S)
+                        await until_poll(self.clock, SOCKET_POLL_INTERVAL_S)
                         restored = self._restore(path)
                     listener = restored
                     accepting.cancel_scope.cancel()

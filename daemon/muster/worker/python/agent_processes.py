@@ -26,6 +26,7 @@ import trio
 from msgspec.structs import replace
 
 from muster.agents.process import last_step
+from muster.base.polling import until_poll
 from muster.base.world import Clock
 from muster.entry_points import AGENT_PROCESS
 from muster.runtime.lines import Frames
@@ -54,6 +55,9 @@ from muster_protocol.worker.messages import WorkerHello
 RESTARTED_MAX: Final = 8
 """Processes with the same task. Further programs that restart join the newest one, or restarting a
 thousand that shared a process would take a thousand."""
+
+IDLE_INTERVAL_S: Final = 2.0
+"""Without any process, the poll shares its wake-up with that of the worker's socket."""
 
 
 class AgentProcesses:
@@ -93,7 +97,7 @@ class AgentProcesses:
         """Supervise all processes, until cancelled."""
         async with trio.open_nursery() as self._nursery:
             while True:
-                await self._clock.sleep(POLL_INTERVAL_S)
+                await until_poll(self._clock, POLL_INTERVAL_S if self._all() else IDLE_INTERVAL_S)
                 for process in self._all():
                     process.check_responsive(self._clock.now())
                     self._end_if_unused(process)
