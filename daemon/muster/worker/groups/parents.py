@@ -60,7 +60,8 @@ class Parent:
         if not isinstance(source, int):
             return  # its control group is below this one
         (self.path / SUBREAPERS / str(source)).touch()
-        with self._clock.move_on_after(SPAWN_TIMEOUT_S):  # a subreaper itself is never frozen
+        # A subreaper itself is never frozen. That of a short command may be gone already.
+        with self._clock.move_on_after(SPAWN_TIMEOUT_S), contextlib.suppress(psutil.NoSuchProcess):
             while not processes(source) and psutil.Process(source).status() != psutil.STATUS_ZOMBIE:
                 await self._clock.sleep(POLL_INTERVAL_S)
 

@@ -69,6 +69,7 @@ def test_programs_find_the_node_that_runs_them(tmp_path: Path) -> None:
     node.start_worker()
     assert node.worker is not None
     node.worker.wait()
+    node.kill_keeper()
     assert node.log() == f"{node.socket}\n"
 
 
