@@ -30,7 +30,7 @@ def power_cut(hosts: Site, *, is_leader: bool, delay_s: float) -> float:
     victim = leader if is_leader else next(node for node in hosts.nodes if node is not leader)
     hosts.move("web", victim)
     hosts.settle()
-    time.sleep(1.0 + delay_s)
+    time.sleep(1.0 + delay_s)  # the move is over before the cut
     ledger = hosts.ledgers["web"]
     starts = len(ledger.runs())
     cut = time.monotonic()

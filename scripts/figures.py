@@ -228,14 +228,14 @@ def takeover(records: Records) -> str:
 
 
 def leases(records: Records) -> str:
-    sides = records["leases"].samples["idle"]
-    release = next(got["cpu"] for side, got in sides.items() if side not in TAKEOVER_SIDES)
-    rows = (
-        [TAKEOVER_SIDES[side], number(median(got["cpu"])), ratio(got["cpu"], release)]
-        for side, got in sides.items()
-        if side in TAKEOVER_SIDES
-    )
-    return table("idle host | CPU, % of a core | ÷ release 0.4.0 (range)", rows)
+    rows = []
+    for setting, sides in records["leases"].samples.items():
+        row = [TAKEOVER_SIDES[setting]]
+        for figure in ("cpu", "memory_mib"):
+            ours = sides["muster"][figure]
+            row += number(median(ours)), ratio(ours, sides["0.5.0"][figure])
+        rows.append(row)
+    return table("idle host | CPU, % of a core | ÷ 0.5.0 (range) | MiB | ÷ 0.5.0 (range)", rows)
 
 
 def leader(records: Records) -> str:

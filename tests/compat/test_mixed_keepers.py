@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 
 import pytest
-from testkit.leases import is_kept
 
 from compat.conftest import release
 from compat.test_mixed_programs import Upgrade, hosts, replace_worker, today
@@ -14,6 +13,7 @@ from integration.test_programs import muster
 from muster.entry_points import WORKER
 from muster.node.commands.local_cluster import launch, wait_for
 from testkit.daemons import IN_TIME_S
+from testkit.leases import is_kept
 from testkit.ledger import Ledger
 from testkit.rolling import is_back
 

@@ -6,11 +6,11 @@ import socket
 import time
 
 import pytest
-from testkit.leases import is_kept
 
 from integration.test_programs import muster
 from muster.node.commands.local_cluster import wait_for
 from testkit.daemons import IN_TIME_S
+from testkit.leases import is_kept
 from testkit.ledger import Ledger
 
 pytestmark = pytest.mark.integration

@@ -5,10 +5,12 @@ import random
 import pytest
 import trio
 
+from muster.store.proposals import IN_FLIGHT_BYTES_MAX
 from muster.store.replica import SnapshotPolicy
 from muster_protocol.programs.records import Program, Task
 from muster_protocol.store.commands import Done, Put, Renew
 from muster_protocol.store.leases import LEASES
+from muster_protocol.store.raft.elections import HANDOVER_TIMEOUT_S
 from muster_simulator.links import Link
 from testkit.control import ask
 from testkit.node_cluster import node_cluster
@@ -59,6 +61,9 @@ async def test_bursts_of_large_writes_end_no_lease(autojump_clock):
 async def test_the_leader_hands_over_while_large_writes_wait(autojump_clock):
     async with node_cluster(3) as cluster:
         leader = await run_everywhere(cluster)
+        # The entries in flight take half of a handover's time, and all that wait twice as much.
+        bytes_s = 2 * IN_FLIGHT_BYTES_MAX / HANDOVER_TIMEOUT_S
+        cluster.fabric.paths.link = Link(bandwidth_bytes_s=bytes_s)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(write, cluster, leader, 150)
             await trio.sleep(1.0)

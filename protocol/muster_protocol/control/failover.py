@@ -13,7 +13,7 @@ from muster_protocol.limits import PAUSE_MAX_S
 
 
 class LeaseState(enum.StrEnum):
-    """What the lease of a host depends on now."""
+    """Says who grants the lease of a host now, and whether it holds."""
 
     KEEPERS = "keepers"
     LEADER = "leader"

@@ -398,6 +398,8 @@ IGNORED: Final[Mapping[str, str]] = {
     "events.failed": "events cannot be written then",
     "events.recovered": "reported by an event of its own",
     "events.damaged": "reported by an event of its own",
+    "lease.evicted": "in the worker's own log: the programs move, which is reported",
+    "programs.keeper.unconfigured": "the missing keeper is reported as a problem",
     "lease.lapsing": "in the worker's own log: the programs move, which is reported",
     "membership.forget.refused": "the caller gets the error",
     "membership.member.failed": "reported by the signal, which others' verdicts cause too",

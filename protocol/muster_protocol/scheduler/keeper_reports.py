@@ -1,4 +1,4 @@
-"""What the keepers report to one leader, and the proof that a lease has ended.
+"""Collects the keepers' reports for one leader, and proves that a lease has ended.
 
 The leader reads a session's record, and then asks that record's keepers in one round with a random
 id. A report counts if its silence is at least the timeout of the terms, plus 1.25 times the

@@ -1,4 +1,4 @@
-"""What the leader offers to workers for their leases: the voters' keepers, and a pause."""
+"""The leader offers workers the voters' keepers for their leases, and tells them of a pause."""
 
 from __future__ import annotations
 

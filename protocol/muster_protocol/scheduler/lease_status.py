@@ -1,4 +1,4 @@
-"""What the leader's view of the leases means for an operator.
+"""Explains the leader's view of the leases to an operator.
 
 A session may stay open long after its last renewal: keepers still hear its worker, failover is
 paused or slow, or too few keepers are left to prove its end. Its last reports are stale then.

@@ -56,7 +56,7 @@ def run(args: argparse.Namespace, context: Context) -> int:
 
 
 def _programs_here(context: Context) -> str:
-    """What still runs on this host, whose daemon does not answer; "" if nothing is known to."""
+    """Ask this host's worker which programs still run. Returns "" if it names none."""
     if context.address or sys.platform != "linux":
         return ""
     from muster.base.config.paths import client_socket

@@ -1,4 +1,4 @@
-"""What this node knows about its worker's lease, and about a pause. It needs no leader for that."""
+"""Describes the lease of this node's worker, and a pause, without asking a leader."""
 
 from __future__ import annotations
 

@@ -63,7 +63,7 @@ def own_problems(node: HealthContext) -> list[Problem]:
 
 
 def _gist(problem: Problem) -> tuple[str, Severity, str]:
-    """What has to be reported at once. A silent host must not seem to hold a program that has
+    """A change of this is reported at once. A silent host must not seem to hold a program that has
     started elsewhere."""
     return problem.key, problem.severity, problem.text if problem.key == "lease" else ""
 

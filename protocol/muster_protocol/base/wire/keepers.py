@@ -39,7 +39,7 @@ Elapsed = Annotated[float, msgspec.Meta(ge=0, le=1e10)]
 
 
 class KeeperSettings(msgspec.Struct, frozen=True, array_like=True):
-    """What a daemon gives to the keeper and the worker of its host. `bind`: the keeper's socket."""
+    """A daemon gives these to its keeper and its worker. `bind`: the keeper's socket."""
 
     node: NodeId
     cluster: str
