@@ -57,6 +57,8 @@ def _route_hint(ports: Iterable[str]) -> list[str]:
             return [
                 "# For HTTPS by host name, a route can replace the web port (`muster ingress`):",
                 f'# route = ["www.example.org:{port.inside[0]}"]',
+                "# All requests then come from the cluster's hosts, so a rule for your own network",
+                "# would admit everybody. Use `allow-from`, or read the header X-Forwarded-For.",
             ]
     return []
 

@@ -53,12 +53,13 @@ from muster_protocol.scheduler.changes import NOTHING, ClusterSignal, PlannedCha
 from muster_protocol.scheduler.director import Director
 from muster_protocol.scheduler.fencing import UnresponsiveHost, to_try
 from muster_protocol.scheduler.images import Images
+from muster_protocol.scheduler.ingress_reports import ingress_report
 from muster_protocol.scheduler.lease_offers import LeaseOffers
 from muster_protocol.scheduler.overview import Overview, OverviewRequest
 from muster_protocol.scheduler.secret_files import NONCE_BYTES, contents, resealed
 from muster_protocol.scheduler.stored import StoredPrograms, StoredReader
 from muster_protocol.scheduler.trials import Trials
-from muster_protocol.store.commands import Done, Get, NotFound, Put, StoreResult, Transacted
+from muster_protocol.store.commands import Done, NotFound, Put, StoreResult, Transacted
 from muster_protocol.types import NodeId, Scope, Severity
 
 if TYPE_CHECKING:
@@ -220,7 +221,8 @@ class ProgramLeader(Agent):
         count = term.leadership.count
         overview = term.director.overview(ask, stored, names, now=now, count=count)
         if ingress.NAME in overview.programs:
-            overview = msgspec.structs.replace(overview, ingress=_ingress_report(term.leadership))
+            report = ingress_report(term.leadership.read, overview.instances)
+            overview = msgspec.structs.replace(overview, ingress=report)
         can_fence = bool(self._node.config.fencing.command)
         is_full = term.leadership.is_store_full
         return msgspec.structs.replace(overview, can_fence=can_fence, is_store_full=is_full)
@@ -525,13 +527,6 @@ class ProgramLeader(Agent):
                     raise RemoteError("programs", "there are too many programs for one message")
                 outbox.add(overview)
             nursery.cancel_scope.cancel()
-
-
-def _ingress_report(leadership: Leadership) -> ingress.IngressReport:
-    stored = leadership.read(Get(ingress.REPORT))
-    if isinstance(stored, Done) and stored.entry is not None:
-        return ingress.REPORTS.decode(stored.entry.value)
-    return ingress.IngressReport()
 
 
 def _took_effect(result: StoreResult | None) -> bool:

@@ -27,6 +27,7 @@ from muster.worker.groups.group import Group
 from muster.worker.groups.group_setup import GroupSetup
 from muster.worker.groups.member import Member
 from muster.worker.groups.parents import new_parent
+from muster.worker.health import why_unreachable
 from muster.worker.host.config_files import ConfigFiles
 from muster.worker.host.gpus import Gpus
 from muster.worker.host.host_command import Commands, ProcessSpec
@@ -48,7 +49,7 @@ from muster.worker.runner import Runner, container_of, with_variables
 from muster.worker.systemd.journal import UnitJournal
 from muster.worker.systemd.units import runs_unasked, start_unit, why_not_unit, why_not_volume
 from muster_protocol.errors import LocalError, UsageError
-from muster_protocol.programs import ingress, workloads
+from muster_protocol.programs import fronts, ingress, workloads
 from muster_protocol.programs.exchange import (
     CheckProgram,
     Described,
@@ -58,6 +59,9 @@ from muster_protocol.programs.exchange import (
 )
 from muster_protocol.programs.reasons import Plain, Reason
 from muster_protocol.programs.records import Container, Task
+
+FRONT_TIMEOUT_S: Final = 5.0
+"""A front that is only busy keeps the floating address, whose move would break its connections."""
 
 W_co = TypeVar("W_co", bound=workloads.Workload, covariant=True)
 
@@ -120,7 +124,7 @@ class Drivers(msgspec.Struct, eq=False, kw_only=True):
         """Why this host cannot run a container, give a group its network, or serve their routes."""
         reason = await self.containers.why_not(task, self.section())
         address = self.containers.host_address
-        here = self.is_running(ingress.NAME)
+        here = self.is_running(ingress.NAME) and not self.is_running(ingress.FRONT)
         return reason or Plain(await self.attachments.why_no_route(task, address, has_ingress=here))
 
     async def why_unprepared(self, check: CheckProgram) -> Reason:
@@ -179,15 +183,30 @@ class IngressDriver(CommandDriver):
     async def why_not(self, check: CheckProgram) -> Reason:
         try:
             command = self.host.commands.make(check.name, check.task, check.task.command)
-            settings = ingress.settings_of(check.task)
+            settings = self._settings(check.task)
         except (CannotStart, UsageError) as error:
             return Plain(str(error))
-        runs_here = self.host.is_running(check.name)
+        runs_here = self.host.is_running(check.name) or ingress.is_issuer(check.task)
         why_not = partial(why_no_ingress, command, settings, runs_here=runs_here)
         return Plain(await trio.to_thread.run_sync(why_not, abandon_on_cancel=True))
 
     def _completed(self, command: ProcessSpec, instance: OrderedInstance) -> ProcessSpec:
+        instance.variables[ingress.LISTEN_VARIABLE] = self._settings(instance.run.task).listen
         return with_variables(ingress_command(command), instance)
+
+    async def run(self, instance: OrderedInstance, log: InstanceLog) -> ExitStatus:
+        task = instance.run.task
+        if task.health is not None and task.health.target == ingress.settings_of(task).health_url:
+            check = replace(task.health, target=self._settings(task).health_url)
+            instance.run = replace(instance.run, task=replace(task, health=check))
+        return await super().run(instance, log)
+
+    def _settings(self, task: Task) -> ingress.Settings:
+        """The settings with the address on which it listens here. Errors: UsageError."""
+        settings = ingress.settings_of(task)
+        if settings.listen == ingress.CLUSTER_ADDRESS:
+            return replace(settings, listen=self.host.containers.host_address)
+        return settings
 
 
 class UnitDriver(WorkloadDriver[workloads.Unit]):
@@ -215,6 +234,9 @@ class UnitDriver(WorkloadDriver[workloads.Unit]):
 
 class AddressDriver(WorkloadDriver[workloads.Address]):
     async def why_not(self, check: CheckProgram) -> Reason:
+        if url := fronts.followed_url(check.task):
+            failure = await why_unreachable(url, self.host.clock, within_s=FRONT_TIMEOUT_S)
+            return Plain(failure and f"its front does not serve: {failure}")
         reason = await super().why_not(check)
         return reason or await self.host.checks.why_fails(check, self.workload.where)
 

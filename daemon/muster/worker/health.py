@@ -68,13 +68,18 @@ async def try_once(health: Health, clock: Clock, run_command: RunCommand) -> str
             return str(error)
         last = output.splitlines()[-1:]  # curl writes its progress first, and the error last
         return ": ".join([f"exit code {code}", *last]) if code else ""
-    target = re.sub("//[^/]*@", "//", health.target)  # without `user:password@`
-    with clock.move_on_after(health.within_s):
+    return await why_unreachable(health.target, clock, within_s=health.within_s)
+
+
+async def why_unreachable(target: str, clock: Clock, *, within_s: float) -> str:
+    """Why a URL or HOST:PORT does not work; "" if it does."""
+    shown = re.sub("//[^/]*@", "//", target)  # without `user:password@`
+    with clock.move_on_after(within_s):
         try:
-            return await _connect(health.target)
+            return await _connect(target)
         except (OSError, ValueError, trio.BrokenResourceError) as error:
-            return f"{target}: {_reason(error)}"
-    return f"{target} did not answer within {health.within_s:g} s"
+            return f"{shown}: {_reason(error)}"
+    return f"{shown} did not answer within {within_s:g} s"
 
 
 def _reason(error: Exception) -> str:

@@ -78,6 +78,8 @@ CAUSES = Feature("codes for the reasons why instances have ended", 6, control_mi
 SIDE_MEMBERS = Feature("a side member fails without its group, from the group's next start", 7, 7)
 LOCAL_IMAGES = Feature("a rollback to the earlier build of a local image", 7, 7)
 DAMAGED_FILES = Feature("damaged files of artifacts are a problem in the status", 7, 7)
+ROUTE_RULES = Feature("paths, redirects, allowed networks and trusted proxies", 7)
+FRONTS = Feature("`muster ingress enable --everywhere`", 7, 7)
 HELD_LISTS = Feature("the ingress and DNS keep their last answers without a leader", 7, 7)
 KEEPERS = Feature("keepers, `muster failover pause`, and a time in `cluster.failover`", 7, 7)
 

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
 from muster_protocol.control.bases import USE, VIEW, DoneResult, Method, NoParams, Params, Result
+from muster_protocol.programs.fronts import Certificate, FileName, Index
 from muster_protocol.programs.ingress import IngressReport
 from muster_protocol.programs.listings import Receipt, Stamp
+from muster_protocol.programs.routes import AllowList, Proxies
 
 
 class BackendRow(Result, frozen=True, kw_only=True):
@@ -19,7 +21,8 @@ class BackendRow(Result, frozen=True, kw_only=True):
 
 
 class RouteRow(Result, frozen=True, kw_only=True):
-    """One host name. `port`: as declared. `expires`: the wall time at which its certificate ends;
+    """One host name, or one `path` of it. `port`: as declared; 0 for a `redirect`. `allowed`: the
+    lists that concern any of its paths. `expires`: the wall time at which its certificate ends;
     None without one. `problem`: what is wrong with it; "" if nothing is. `is_down`: that problem
     keeps users from the site."""
 
@@ -32,6 +35,24 @@ class RouteRow(Result, frozen=True, kw_only=True):
     expires: float | None = None
     problem: str = ""
     is_down: bool = False
+    path: str = ""
+    redirect: str = ""
+    allowed: tuple[AllowList, ...] = ()
+
+    @property
+    def prefix(self) -> str:
+        """The name with the path, such as shop.example.org/api."""
+        return self.name + self.path
+
+
+def rules_in_words(rows: Iterable[RouteRow], proxies: Proxies) -> Iterator[str]:
+    """The allowed networks of these routes, and the proxies before the ingress."""
+    for each in dict.fromkeys(each for row in rows for each in row.allowed):
+        yield f"{each.prefix} is allowed only from {', '.join(each.networks)}"
+    if proxies.trusted:
+        yield f"trusted proxies: {', '.join(proxies.trusted)}"
+    if proxies.balancers:
+        yield f"TCP balancers, whose clients satisfy no list: {', '.join(proxies.balancers)}"
 
 
 class RoutesResult(Result, frozen=True, kw_only=True):
@@ -40,6 +61,7 @@ class RoutesResult(Result, frozen=True, kw_only=True):
     schema: str = "muster.routes/1"
     routes: list[RouteRow]
     root: str = ""
+    proxies: Proxies = Proxies()
 
 
 class BackendsResult(Result, frozen=True, kw_only=True):
@@ -53,10 +75,13 @@ class BackendsResult(Result, frozen=True, kw_only=True):
     source: str = ""
     stamp: Stamp | None = None
     absent: tuple[str, ...] = ()
+    proxies: Proxies = Proxies()
+    are_fronts_up: bool = False
 
 
 class BackendsParams(Params, frozen=True, kw_only=True):
-    """Without a `list_receipt`, the ingress gets a list that expires."""
+    """Without a `list_receipt`, the ingress is that of release 0.5.0. Its list expires, and lacks
+    all names that have paths, redirects or allowed networks."""
 
     list_receipt: Receipt | None = None
 
@@ -65,6 +90,27 @@ class ReportParams(Params, frozen=True, kw_only=True):
     """This report replaces the last one."""
 
     report: IngressReport
+
+
+class PublishedParams(Params, frozen=True, kw_only=True):
+    """Read the index, and the certificates of these `names`."""
+
+    names: tuple[FileName, ...] = ()
+
+
+class PublishedResult(Result, frozen=True, kw_only=True):
+    """`index`: None until the issuer has published the certificates that it had."""
+
+    schema: str = "muster.published/1"
+    index: Index | None
+    certificates: dict[FileName, Certificate]
+
+
+class PublishParams(Params, frozen=True, kw_only=True):
+    """Store these certificates. An `index` shows them to the fronts, and drops all others."""
+
+    certificates: dict[FileName, Certificate]
+    index: Index | None = None
 
 
 ROUTE_METHODS: Final[Mapping[str, Method]] = {
@@ -79,4 +125,6 @@ ROUTE_METHODS: Final[Mapping[str, Method]] = {
     # The daemon answers these only for the token of the ingress.
     "ingress.backends": Method("read", USE, BackendsParams, BackendsResult),
     "ingress.report": Method("idempotent", USE, ReportParams, DoneResult),
+    "ingress.published": Method("read", USE, PublishedParams, PublishedResult),
+    "ingress.publish": Method("idempotent", USE, PublishParams, DoneResult),
 }

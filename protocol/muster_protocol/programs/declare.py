@@ -67,6 +67,7 @@ def completed(program: Program, *, name: str, files: tuple[str, ...], size: int)
         members = (*members[:-1], replace(members[-1], health=task.health))
     members = tuple(_completed_task(each, program) for each in members)
     task = _completed_task(task, program)
+    needs_lease = task.agent is not None or ingress.is_ingress(task)
     program = replace(
         program,
         is_wanted=True,
@@ -81,7 +82,7 @@ def completed(program: Program, *, name: str, files: tuple[str, ...], size: int)
             may=tuple(dict.fromkeys(task.may)),
             health=None if members else task.health,
             once=task.once or bool(program.cron) or program.at_boot,
-            may_overlap=task.may_overlap or (program.everywhere and task.agent is None),
+            may_overlap=task.may_overlap or (program.everywhere and not needs_lease),
             data=posixpath.normpath(task.data) if task.data else "",
             more_data=tuple(map(posixpath.normpath, task.more_data)),
         ),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from muster_protocol.programs.ingress import is_ingress, settings_of
+from muster_protocol.programs.ingress import CLUSTER_ADDRESS, is_ingress, is_issuer, settings_of
 from muster_protocol.programs.ports import Published, published
 from muster_protocol.programs.records import Program, Task
 from muster_protocol.programs.routes import routed_ports
@@ -18,10 +18,12 @@ def claimed_ports(program: Program) -> tuple[str, ...]:
 
 
 def _ingress_ports(task: Task) -> list[str]:
-    if not is_ingress(task):
+    if not is_ingress(task) or is_issuer(task):
         return []
     settings = settings_of(task)
     ports = settings.http_port, settings.https_port
+    if settings.listen == CLUSTER_ADDRESS:
+        return [f"{port}:{port}" for port in ports]
     return [f"{Address(settings.listen, port)}:{port}" for port in ports]
 
 

@@ -2,7 +2,7 @@
 
 The ingress is an ordinary program. Its settings are a configuration file, the user's own
 certificates are secrets, and Caddy's storage is its volume. So failover, history, export and
-backups need no rules of their own.
+backups need no rules of their own. `fronts` has the programs of the ingress on every host.
 """
 
 from __future__ import annotations
@@ -32,16 +32,28 @@ from muster_protocol.programs.workloads import Ingress, workload_of
 from muster_protocol.types import MAIL_ADDRESS, Address
 
 NAME: Final = "ingress"
+FRONT: Final = "ingress-front"
+ADDRESS: Final = "ingress-address"
 USER: Final = "muster-ingress"
 VOLUME: Final = "/var/lib/muster-ingress"
 SETTINGS_FILE: Final = "ingress.json"
 ACME_ROOT_FILE: Final = "acme-root.pem"
 
+GRANTS: Final = (f"use:{NAME}",)
+ISSUER_GRANTS: Final = (*GRANTS, f"use:{FRONT}")
+"""An allocation keeps its grants, so they also identify an issuer of an earlier version."""
+
+CLUSTER_ADDRESS: Final = "cluster"
+"""As `Settings.listen` of a front: the address that its host has in the cluster."""
+
+LISTEN_VARIABLE: Final = "MUSTER_INGRESS_LISTEN"
+"""The worker sets it to that address."""
+
 HEALTH_PATH: Final = "/.well-known/muster-ingress"
 """On the HTTP port. HAProxy answers it through Caddy, so the check fails if either hangs."""
 
 REPORT: Final = "\0ingress"
-"""The key of the newest `IngressReport` in the store."""
+"""The key of the newest `IngressReport` in the store. A front appends a slash and its node."""
 
 REPLICATION: Final = DataRules(every_s=5.0, copies=2, max_loss_s=86_400.0)
 """A volume without changes is not frozen, so a short interval costs little. An old replica is
@@ -61,10 +73,18 @@ class Settings(Record, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Caddy's own CA signs for these: a name, `*.DOMAIN` or `*`."""
     wait_s: Annotated[float, msgspec.Meta(ge=1, le=3_600)] = 120.0
     """How long a request waits for a backend."""
+    drain_s: Annotated[float, msgspec.Meta(ge=1, le=300)] = 10.0
+    """How long a front that stops fails its health path, before it closes its ports."""
+
+    @property
+    def health_url(self) -> str:
+        return f"http://{Address(self.local_address, self.http_port)}{HEALTH_PATH}"
 
     @property
     def local_address(self) -> str:
         """The address at which its own host reaches the ingress."""
+        if self.listen == CLUSTER_ADDRESS:
+            return self.listen  # only the worker knows it
         address = ipaddress.ip_address(self.listen)
         if address.is_unspecified:
             return "127.0.0.1" if address.version == 4 else "::1"
@@ -72,7 +92,7 @@ class Settings(Record, frozen=True, kw_only=True, forbid_unknown_fields=True):
 
 
 class NameReport(Record, frozen=True, kw_only=True):
-    """The ingress's report on one host name."""
+    """The ingress's report on one host name. That on a path has only `unreachable`."""
 
     issued: Wall = 0.0
     expires: Wall = 0.0
@@ -97,6 +117,11 @@ def is_ingress(task: Task) -> bool:
     return isinstance(workload_of(task), Ingress)
 
 
+def is_issuer(task: Task) -> bool:
+    """Whether it only orders certificates for the fronts."""
+    return task.may == ISSUER_GRANTS and is_ingress(task)
+
+
 def settings_of(task: Task) -> Settings:
     """Errors: UsageError, but not for a stored task."""
     content = next((file.content for file in task.files if file.path == SETTINGS_FILE), b"{}")
@@ -111,7 +136,8 @@ def settings_of(task: Task) -> Settings:
 def check_settings(settings: Settings) -> None:
     """Errors: UsageError. Caddy would read a text in braces as a placeholder."""
     try:
-        ipaddress.ip_address(settings.listen.replace("%", " "))  # a zone may be any text
+        if settings.listen != CLUSTER_ADDRESS:
+            ipaddress.ip_address(settings.listen.replace("%", " "))  # a zone may be any text
     except ValueError:
         raise UsageError(f"{settings.listen!r} is no IP address") from None
     domains = (each.removeprefix("*.") for each in settings.internal if each != "*")
@@ -138,11 +164,18 @@ def check_settings(settings: Settings) -> None:
 def check_declaration(name: str, program: Program) -> None:
     """Errors: UsageError if this program is an ingress that cannot work."""
     task = program.task
-    if not any(map(is_ingress, (task, *task.members))):
+    is_one = any(map(is_ingress, (task, *task.members)))
+    if (program.trusted_proxies or program.tcp_balancers) and not (is_one and name == NAME):
+        raise UsageError(f"only the program {NAME} has `trusted-proxy` and `tcp-balancer`")
+    if not is_one:
         return
-    if name != NAME or task.members or task.once or not (task.data and task.may) or program.routes:
+    is_front = name == FRONT and program.everywhere and task.may == GRANTS
+    has_volume = name == NAME and task.data and task.may
+    is_plain = not (task.members or task.once or task.may_overlap or program.routes)
+    if not (is_plain and (is_front or has_volume)):
         raise UsageError("declare the ingress with: muster ingress enable")
-    settings_of(task)
+    if settings_of(task).listen == CLUSTER_ADDRESS and not (is_front or is_issuer(task)):
+        raise UsageError(f"--listen {CLUSTER_ADDRESS} needs --everywhere")
 
 
 def declaration(
@@ -162,11 +195,9 @@ def declaration(
         directory="/",
         address=address,
         data=volume,
-        may=(f"use:{NAME}",),
+        may=GRANTS,
         files=tuple(ConfigFile(path=path, content=each) for path, each in files.items() if each),
-        health=Health(
-            target=f"http://{Address(settings.local_address, settings.http_port)}{HEALTH_PATH}"
-        ),
+        health=Health(target=settings.health_url),
     )
     copies = min(REPLICATION.copies, len(set(on)) - 1) if on else REPLICATION.copies
     return Program(

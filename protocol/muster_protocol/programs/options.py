@@ -154,9 +154,17 @@ SECTIONS: Final[Mapping[str, tuple[Option, ...]]] = {
                help="announce a port, such as http=8080; a container publishes "
                "[ADDRESS:]HOST[:INSIDE][/udp], such as http=8080:80, dns=127.0.0.1:53/udp or "
                "rtp=9000-9099/udp"),
-        Option("route", "program.routes", "routes", "NAME:PORT", scope="both", needs=f.ROUTES,
+        Option("route", "program.routes", "routes", "NAME[/PATH]:PORT", scope="both",
+               needs=f.ROUTES,
                help="publish this HTTP port by HTTPS under a host name, such as "
-               "shop.example.org:8000; needs muster ingress enable"),
+               "shop.example.org:8000 or shop.example.org/api:8000; needs muster ingress enable"),
+        Option("redirect", "program.redirects", "redirects", "NAME=TARGET", scope="both",
+               needs=f.ROUTE_RULES,
+               help="redirect a host name, with path and query, as in www.example.org=example.org"),
+        Option("allow-from", "program.allow_from", "allowed", "NAME[/PATH]=NET,...", scope="both",
+               needs=f.ROUTE_RULES,
+               help="admit only these networks to a routed name or path, as in "
+               "example.org/admin=192.0.2.0/24"),
         Option("address", "task.address", "text", "A/P",
                help="floating IP (virtual IP) that follows the program, such as 192.0.2.100/24"),
     ),
@@ -313,6 +321,8 @@ TABLE_OPTIONS: Final = (
     Option("restart", "task.restarts_alone", "switch", scope="member", needs=f.STACKS,
            choices=("group", "alone", "on-failure", "no")),
     Option("await-health", "task.awaits_health", "flag", scope="member", needs=f.STACKS),
+    Option("trusted-proxy", "program.trusted_proxies", "networks", needs=f.ROUTE_RULES),
+    Option("tcp-balancer", "program.tcp_balancers", "networks", needs=f.ROUTE_RULES),
     # `muster export` writes these, so that its output needs no other file and starts nothing.
     Option("inline-file", "", "files", scope="both"),
     Option("stored-code", "", "digest"),

@@ -32,6 +32,7 @@ also one that does not know them.
     routes               the program that last claimed a route; see `routes.LAST_CLAIM`
     listed/NAME          its ports that an ingress may still use; see `listings.LISTED`
     ingress              `IngressReport`: the certificates, written for the ingress
+    ingress/NODE         the same for one of its `fronts`: the backends that it cannot reach
     cluster              the id of the cluster in which these programs run
     resume               the id of another one in which an operator lets them run
 
@@ -472,11 +473,17 @@ class Task(Record, frozen=True, kw_only=True):
 
 class Route(Record, frozen=True, kw_only=True):
     """The ingress passes requests for the host `name` to this `port`. In a group, it is a port of
-    this `member`."""
+    this `member`. With a `path` such as "/api", it passes only those for that path and below."""
 
     name: str
     port: PortNumber
     member: str = ""
+    path: str = ""
+
+    @property
+    def prefix(self) -> str:
+        """The name with the path, such as shop.example.org/api."""
+        return self.name + self.path
 
 
 class Program(Record, frozen=True, kw_only=True):
@@ -549,6 +556,14 @@ class Program(Record, frozen=True, kw_only=True):
     """The calls of an agent have to meet these, such as "99% in 100ms" and "1% errors"."""
     routes: tuple[Route, ...] = ()
     """The host names under which the ingress publishes it."""
+    redirects: dict[str, str] = {}
+    """The ingress redirects each of these host names to another one."""
+    allow_from: dict[str, tuple[str, ...]] = {}
+    """The only networks that may reach a name, or a path such as shop.example.org/admin."""
+    trusted_proxies: tuple[str, ...] = ()
+    """For the ingress: the networks of HTTP proxies whose X-Forwarded-For it believes."""
+    tcp_balancers: tuple[str, ...] = ()
+    """For the ingress: the networks of load balancers that hide their clients' addresses."""
     in_place_since: UInt = 0
     """The instances of this version of a group, and of later ones, only have to replace the members
     that differ (`members`). 0: all restart."""

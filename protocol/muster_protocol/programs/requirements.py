@@ -9,8 +9,10 @@ from typing import Final
 from msgspec.structs import replace
 
 from muster_protocol.base import features
+from muster_protocol.programs.fronts import is_part
 from muster_protocol.programs.host_ports import binds_its_address
 from muster_protocol.programs.images import is_pinned
+from muster_protocol.programs.ingress import is_issuer
 from muster_protocol.programs.options import ROWS
 from muster_protocol.programs.records import INGRESS_COMMAND, Program, Task
 
@@ -55,9 +57,16 @@ def _uses() -> Iterator[_Use]:
     yield features.MEMBERS, "a member's `secret`", lambda p: p.task.has_member_secrets
     yield features.MEMBERS, "a member outside its group's `network`", _mixes_networks
     yield features.ROUTES, "the ingress", lambda p: p.task.command == INGRESS_COMMAND
+    yield features.ROUTE_RULES, "a route with a path", lambda p: any(x.path for x in p.routes)
+    yield features.FRONTS, "the ingress on every host", _belongs_to_fronts
     yield features.PINNED_IMAGES, "its image", lambda p: is_pinned(p.task)
     yield features.WITHHELD_ADDRESS, "--address", lambda p: _is_gated(p) and p.task.address
     yield features.CLOSED_ADDRESS, "--port", lambda p: _is_gated(p) and binds_its_address(p.task)
+
+
+def _belongs_to_fronts(program: Program) -> bool:
+    task = program.task
+    return is_part(task) and bool(program.everywhere or task.where or is_issuer(task))
 
 
 def _has_large_code(task: Task) -> bool:

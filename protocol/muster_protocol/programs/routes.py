@@ -1,4 +1,4 @@
-"""Routes: the host names under which the ingress publishes a program.
+"""Routes: the host names and paths under which the ingress publishes a program.
 
 A routed container gets a host port that no other program in the cluster has. So any number of
 containers may listen on the same port inside, and an outdated address of a backend never leads to
@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from muster_protocol.errors import UsageError
 from muster_protocol.programs.ports import published
-from muster_protocol.programs.records import Program, Route, Task
+from muster_protocol.programs.records import Program, Record, Route, Task
 
 ROUTES_MAX: Final = 1_000
 """Routes in one cluster. HAProxy cannot add a backend without a reload, so it starts with all."""
@@ -30,6 +30,20 @@ is unchanged. So two concurrent declarations cannot get the same."""
 TABLE_LEASE_S: Final = 2.0
 """The ingress uses a list of backends without a stamp (`listings`) for so long after it has asked
 for it. Without a newer list, requests wait."""
+
+
+class AllowList(Record, frozen=True, kw_only=True):
+    """Only these `networks` may reach the name or path `prefix`."""
+
+    prefix: str
+    networks: tuple[str, ...]
+
+
+class Proxies(Record, frozen=True, kw_only=True):
+    """The networks of `Program.trusted_proxies` and `Program.tcp_balancers`."""
+
+    trusted: tuple[str, ...] = ()
+    balancers: tuple[str, ...] = ()
 
 
 def targets_of(task: Task) -> dict[str, Task]:
@@ -58,19 +72,51 @@ def routed_ports(program: Program) -> list[int]:
     return sorted({routed_port(program, route) for route in program.routes})
 
 
+def prefixes_of(program: Program) -> list[str]:
+    """The names and paths that a program routes or redirects. Each belongs to one program."""
+    return [*(route.prefix for route in program.routes), *program.redirects]
+
+
+def has_rules(program: Program) -> bool:
+    """Whether it uses something that the ingress of release 0.5.0 would ignore."""
+    proxies = program.trusted_proxies or program.tcp_balancers
+    has_paths = any(route.path for route in program.routes)
+    return bool(has_paths or program.redirects or program.allow_from or proxies)
+
+
+def covers(outer: str, inner: str) -> bool:
+    """Whether one prefix includes another, by whole segments, and in any case of letters."""
+    return f"{inner}/".lower().startswith(f"{outer}/".lower())
+
+
 def check_names(
     program: Program, before: Program | None, others: Iterable[tuple[str, Program]]
 ) -> None:
-    """Errors: UsageError if a program claims a name that one of the `others` has."""
-    owners = {route.name: name for name, other in others for route in other.routes}
-    kept = {route.name for route in before.routes} if before is not None else ()
-    new = [route.name for route in program.routes if route.name not in kept]
+    """Errors: UsageError if a program claims a name or a path that one of the `others` has, or if
+    its redirects form a loop with theirs."""
+    others = list(others)
+    owners = {prefix: name for name, other in others for prefix in prefixes_of(other)}
+    kept = prefixes_of(before) if before is not None else ()
+    new = [prefix for prefix in prefixes_of(program) if prefix not in kept]
     for name in new:
         if name in owners:
             advice = "remove it there, and wait until that version is healthy"
             raise UsageError(f"{name} is already routed to {owners[name]}: {advice}")
-    if new and len(owners) + len(program.routes) > ROUTES_MAX:
+    if new and len(owners) + len(prefixes_of(program)) > ROUTES_MAX:
         raise UsageError(f"a cluster has at most {ROUTES_MAX} routes: remove some first")
+    targets = {name: to for _, other in others for name, to in other.redirects.items()}
+    for name in program.redirects:
+        if _returns_to(name, targets | program.redirects):
+            raise UsageError(f"the redirect of {name} leads back to that name")
+
+
+def _returns_to(name: str, targets: Mapping[str, str]) -> bool:
+    at = name
+    for _ in targets:
+        at = targets.get(at, "").partition("/")[0].removesuffix(":443")
+        if at in (name, ""):
+            break
+    return at == name
 
 
 def with_host_ports(
@@ -99,7 +145,7 @@ def _kept_ports(routes: list[Route], before: Program) -> dict[tuple[str, int], i
     pairs = [(new, old) for new in routes for old in before.routes]
     alike = [(new, old) for new, old in pairs if (new.member, new.port) == (old.member, old.port)]
     ports: dict[tuple[str, int], int] = {}
-    for new, old in (*alike, *((new, old) for new, old in pairs if new.name == old.name)):
+    for new, old in (*alike, *((new, old) for new, old in pairs if new.prefix == old.prefix)):
         if (new.member, new.port) not in ports:
             port = assigned_port(before, old)
             if port and port not in ports.values():

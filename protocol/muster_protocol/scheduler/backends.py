@@ -14,25 +14,32 @@ from collections.abc import Collection, Container, Iterable, Mapping
 
 from msgspec.structs import replace
 
+from muster_protocol.programs import ingress
 from muster_protocol.programs.conditions import condition_of
 from muster_protocol.programs.exchange import MemberPhase
 from muster_protocol.programs.members import outdated_members
 from muster_protocol.programs.records import Program, Route
 from muster_protocol.programs.routes import (
     TABLE_LEASE_S,
+    AllowList,
+    Proxies,
+    covers,
     declared_ports,
+    prefixes_of,
     routed_address,
     routed_port,
     routed_ports,
 )
 from muster_protocol.scheduler.overview import InstanceView, RouteView
 from muster_protocol.scheduler.stored import InstanceKey, StoredPrograms
+from muster_protocol.scheduler.worker_sessions import WorkerSessions
 from muster_protocol.types import NodeId
 
 
 def only_routed(stored: StoredPrograms) -> StoredPrograms:
     """The ingress asks several times a second, so other programs must cost next to nothing."""
-    programs = {name: entry for name, entry in stored.programs.items() if entry.record.routes}
+    entries = stored.programs.items()
+    programs = {name: each for name, each in entries if each.record.routes or each.record.redirects}
     allocations = {key: entry for key, entry in stored.allocations.items() if key[0] in programs}
     return replace(stored, programs=programs, allocations=allocations)
 
@@ -51,11 +58,16 @@ def route_views(
     for instance in instances:
         if instance.epoch:
             held[instance.name].append(instance)
-    claims = collections.Counter(route.name for each in programs.values() for route in each.routes)
+    claims = collections.Counter(key for each in programs.values() for key in prefixes_of(each))
+    lists = _lists_by_name(programs.values())
     views = []
     for name, program in programs.items():
+        for source, target in program.redirects.items():
+            view = RouteView(Route(name=source, port=443), name, "", 0, (), redirect=target)
+            allowed = tuple(lists.get(source, ()))
+            views.append(replace(view, is_contested=claims[source] > 1, allowed=allowed))
         for route in program.routes:
-            is_contested = claims[route.name] > 1
+            is_contested = claims[route.prefix] > 1
             port = routed_port(program, route)
             candidates = []
             if program.is_wanted and not is_contested:
@@ -75,9 +87,43 @@ def route_views(
                     nodes=tuple(NodeId(each.allocation.node) for each in serving),
                     is_stopped=not program.is_wanted,
                     is_contested=is_contested,
+                    allowed=_concerning(route, lists.get(route.name, ())),
                 )
             )
-    return tuple(sorted(views, key=lambda view: view.route.name))
+    return tuple(sorted(views, key=lambda view: (view.route.name, view.route.path)))
+
+
+def _lists_by_name(programs: Iterable[Program]) -> dict[str, list[AllowList]]:
+    lists = collections.defaultdict(list)
+    for program in programs:
+        for prefix, networks in program.allow_from.items():
+            lists[prefix.partition("/")[0]].append(AllowList(prefix=prefix, networks=networks))
+    return lists
+
+
+def _concerning(route: Route, lists: Iterable[AllowList]) -> tuple[AllowList, ...]:
+    own = route.prefix
+    return tuple(each for each in lists if covers(each.prefix, own) or covers(own, each.prefix))
+
+
+def proxies_of(stored: StoredPrograms) -> Proxies:
+    entry = stored.programs.get(ingress.NAME)
+    if entry is None:
+        return Proxies()
+    return Proxies(trusted=entry.record.trusted_proxies, balancers=entry.record.tcp_balancers)
+
+
+def serving_fronts(stored: StoredPrograms, sessions: WorkerSessions) -> list[str]:
+    """The sessions whose fronts are up."""
+    program = stored.programs.get(ingress.FRONT)
+    if program is None:
+        return []
+    serving = []
+    for session, worker in sessions.workers.items():
+        held = stored.allocations.get((ingress.FRONT, worker.node))
+        if held and condition_of(program.record, worker.states.get(held.revision)).is_up:
+            serving.append(session)
+    return serving
 
 
 def _has_port(instance: InstanceView, port: int) -> bool:

@@ -118,7 +118,7 @@ def _explained(problems: Sequence[Problem], overview: Overview) -> Iterator[str]
         if kind in _ABOUT_PROGRAMS:
             yield name
         elif kind == "ingress":
-            yield ingress.NAME
+            yield from (ingress.NAME, ingress.FRONT, ingress.ADDRESS)
         elif kind == "fence":
             yield from (each.name for waiting in unfenced(overview).values() for each in waiting)
 
@@ -142,9 +142,9 @@ def _outages(overview: Overview, wall: float) -> Iterator[_Outage]:
                 grace_s = _GRACES_S.get(code_of(part.reason), GRACE_S) if part.is_up else GRACE_S
                 yield _Outage(name, slot, replace(whole, for_s=part.for_s), grace_s)
     for view in overview.routes:
-        if view.program not in services:
+        if view.program not in services or view.redirect:
             continue
-        name = view.route.name
+        name = view.route.prefix
         report = overview.ingress.names.get(name)
         if not view.nodes:
             yield _Outage(view.program, name, Down(f"{name} has no backend"))

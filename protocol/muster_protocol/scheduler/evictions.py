@@ -18,6 +18,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from muster_protocol.base.wire.keepers import EVICTED_MAX, Eviction
+from muster_protocol.programs import fronts, ingress
 from muster_protocol.programs.records import (
     COMMIT_PROBE,
     LIVE,
@@ -30,7 +31,8 @@ from muster_protocol.programs.records import (
     record_bytes,
 )
 from muster_protocol.programs.schedule import run_due
-from muster_protocol.programs.workloads import Agent, Ingress, workload_of
+from muster_protocol.programs.workloads import is_agent
+from muster_protocol.scheduler.backends import serving_fronts
 from muster_protocol.scheduler.changes import PlannedChange
 from muster_protocol.scheduler.decision import Decision
 from muster_protocol.scheduler.stored import InstanceKey, StoredPrograms
@@ -194,13 +196,27 @@ class Evictions:
             declared = stored.programs.get(instance[0])
             program = declared.record if declared is not None else None
             left_s = _wait_s(record, program) - waited_s
-            helps = left_s <= CHECK_AHEAD_S and self._helps(instance, entry, program, decision)
+            helps = left_s <= CHECK_AHEAD_S and (
+                self._helps(instance, entry, program, decision)
+                or self._is_spare_front(instance[0], entry.record, stored)
+            )
             address = program.task.address if program is not None else ""
             if helps and left_s <= 0 and instance not in decision.written:
                 chosen.append((address, (instance, entry)))
             elif address:
                 staying.add(address)  # programs that share an address run on one host
         return [each for address, each in chosen if address not in staying][:EVICTED_MAX]
+
+    def _is_spare_front(self, name: str, allocation: Allocation, stored: StoredPrograms) -> bool:
+        """Whether this is a front without the floating address, and another one serves. It gets no
+        new backends, so it would keep all sites from moving."""
+        if name != ingress.FRONT or not fronts.serves_routes(name, allocation):
+            return False
+        address = stored.allocations.get((ingress.ADDRESS, "0"))
+        if address is not None and address.record.session in (allocation.session, ""):
+            return False
+        serving = serving_fronts(stored, self._sessions)
+        return any(session not in self._since for session in serving)
 
     def _helps(
         self,
@@ -265,7 +281,7 @@ class Evictions:
 
 
 def _wait_s(record: WorkerSession, program: Program | None) -> float:
-    depends = program is not None and isinstance(workload_of(program.task), Agent | Ingress)
+    depends = program is not None and (is_agent(program.task) or fronts.is_part(program.task))
     is_urgent = depends and not record.extension.is_wanted
     failover_s = 0.0 if record.terms.pause else record.terms.timeout_s
     return max(EVICT_DEPENDENTS_AFTER_S if is_urgent else EVICT_AFTER_S, failover_s)

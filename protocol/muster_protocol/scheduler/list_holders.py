@@ -26,7 +26,7 @@ from typing import Final, NamedTuple
 
 from muster_protocol.base import features
 from muster_protocol.base.wire.framing import encode
-from muster_protocol.programs import ingress
+from muster_protocol.programs import fronts, ingress
 from muster_protocol.programs.exchange import RENEW_INTERVAL_S, Phase
 from muster_protocol.programs.host_ports import announced_ports, claimed_ports, parsed
 from muster_protocol.programs.listings import LISTED, Receipt, Stamp
@@ -199,7 +199,7 @@ class ListHolders:
             if epoch in self.overdue or self._count_silence(epoch, front) >= INGRESS_TIMEOUT_S
         }
         if self.overdue:
-            self._sessions.changed[ingress.NAME] = None
+            self._sessions.changed |= dict.fromkeys((ingress.NAME, ingress.FRONT))
         self._retiring = self._recorded - self._declared
         for front in self._fronts.values() if self._retiring else ():
             self._retiring -= {each.as_stored for each in front.at(*front.places)}
@@ -209,8 +209,8 @@ class ListHolders:
     @property
     def knows_all_lists(self) -> bool:
         """Whether there is an ingress, and none of its instances relies on the delay of starts."""
-        fronts = self._fronts.values()
-        return bool(fronts) and all(each.is_known and not self._is_old(each) for each in fronts)
+        holders = self._fronts.values()
+        return bool(holders) and all(each.is_known and not self._is_old(each) for each in holders)
 
     def why_not_start(self, name: str, program: Program, node: str, *, is_gated: bool) -> Reason:
         """Why this version may not get its ports and its address on this node; "" if it may."""
@@ -309,11 +309,12 @@ class ListHolders:
 
     def _open_fronts(self, now: float) -> Iterator[tuple[int, _Holder]]:
         """The instances of the ingress, by epoch. They may outlive its declaration."""
-        program = self._stored.programs.get(ingress.NAME)
         for (name, _), entry in self._stored.allocations.items():
             allocation = entry.record
-            if name != ingress.NAME or allocation.session not in self._stored.sessions:
+            is_open = allocation.session in self._stored.sessions
+            if not (is_open and fronts.serves_routes(name, allocation)):
                 continue
+            program = self._stored.programs.get(name)
             is_current = program is not None and program.record.version == allocation.version
             if program and is_current and not ingress.is_ingress(program.record.task):
                 continue  # a user's own program has this name

@@ -31,6 +31,7 @@ from muster_protocol.programs.records import (
 )
 from muster_protocol.programs.released_reasons import OF_HOST, OF_NOTE, received
 from muster_protocol.programs.rollouts import Failure
+from muster_protocol.programs.routes import AllowList, Proxies
 from muster_protocol.programs.terms import LeaseReport, Terms
 from muster_protocol.programs.wording import say
 from muster_protocol.programs.workloads import is_agent
@@ -194,7 +195,8 @@ class NamedProgram(msgspec.Struct, frozen=True, array_like=True):
 
 class RouteView(msgspec.Struct, frozen=True, array_like=True):
     """One route. Its backends listen on this `port` of these `nodes`, or of the program's floating
-    `address`. `is_contested`: another program has a route of the same name."""
+    `address`. `is_contested`: another program has a route of the same name and path. With a
+    `redirect`, it has no backends. `allowed`: the lists of any program that concern its paths."""
 
     route: Route
     program: ProgramName
@@ -203,6 +205,8 @@ class RouteView(msgspec.Struct, frozen=True, array_like=True):
     nodes: tuple[NodeId, ...]
     is_stopped: bool = False
     is_contested: bool = False
+    redirect: str = ""
+    allowed: tuple[AllowList, ...] = ()
 
 
 class RolloutView(msgspec.Struct, frozen=True, array_like=True):
@@ -269,6 +273,9 @@ class Overview(msgspec.Struct, frozen=True, array_like=True, tag=5):
     """While the programs are on hold: the hosts that still run those of the former cluster."""
     stamp: Stamp | None = None
     """For `OverviewRequest.receipt`. None if the list has to expire."""
+    proxies: Proxies = Proxies()
+    are_fronts_up: bool = False
+    """For `OverviewRequest.routes`: a front serves, so the issuer may order certificates."""
 
 
 OVERVIEWS: Final[Decoder[Overview]] = Decoder(Overview)

@@ -10,8 +10,9 @@ from collections.abc import Callable, Mapping
 import msgspec
 
 from muster_protocol.base import features
+from muster_protocol.programs.listings import Receipt
 from muster_protocol.programs.records import STATES, Allocation
-from muster_protocol.scheduler.backends import only_routed, route_views
+from muster_protocol.scheduler.backends import only_routed, proxies_of, route_views, serving_fronts
 from muster_protocol.scheduler.checks import Checks
 from muster_protocol.scheduler.host_notes import (
     no_host_notes,
@@ -71,12 +72,7 @@ class Overviews(msgspec.Struct, frozen=True):
             stamp = self.lists.stamp_names(ask.receipt, named, stored, now) if ask.receipt else None
             return Overview(is_leader=True, names=named, stamp=stamp)
         if ask.routes:
-            leased = tuple(NodeId(entry.record.node) for entry in stored.sessions.values())
-            views = self._routes(stored, outcome)
-            stamp = (
-                self.lists.stamp_routes(ask.receipt, views, stored, now) if ask.receipt else None
-            )
-            return Overview(is_leader=True, routes=views, leased=leased, stamp=stamp)
+            return self._for_ingress(ask.receipt, stored, outcome, now)
         hosts = self.survey.hosts(stored, names, outcome)
         self.replicas.request_snapshot(ask.sync, stored, verify=ask.verify)
         replicas = self.replicas.for_query(stored, hosts)
@@ -128,6 +124,7 @@ class Overviews(msgspec.Struct, frozen=True):
             images=self.images.request(ask.images, now=now),
             image_problems=self.images.problems(),
             routes=self._routes(stored, outcome),
+            proxies=proxies_of(stored),
             leases=tuple(self._lease(session, stored, now) for session in stored.sessions),
             pause=stored.pause,
             former_hosts=outcome.former_hosts,
@@ -154,6 +151,19 @@ class Overviews(msgspec.Struct, frozen=True):
         unheard = stored.sessions.keys() - self.survey.sessions.workers.keys()
         in_rollout = [name for name, entry in stored.rollouts.items() if entry.record.is_open]
         return named_programs(programs, self._in_service(stored, outcome), unheard, in_rollout)
+
+    def _for_ingress(
+        self, receipt: Receipt | None, stored: StoredPrograms, outcome: Outcome, now: float
+    ) -> Overview:
+        views = self._routes(stored, outcome)
+        return Overview(
+            is_leader=True,
+            routes=views,
+            leased=tuple(NodeId(entry.record.node) for entry in stored.sessions.values()),
+            stamp=self.lists.stamp_routes(receipt, views, stored, now) if receipt else None,
+            proxies=proxies_of(stored),
+            are_fronts_up=bool(serving_fronts(stored, self.survey.sessions)),
+        )
 
     def _routes(self, stored: StoredPrograms, outcome: Outcome) -> tuple[RouteView, ...]:
         routed = only_routed(stored)

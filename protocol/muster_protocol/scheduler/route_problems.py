@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import collections
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
 from msgspec.structs import replace
@@ -19,6 +19,9 @@ from muster_protocol.units import rounded_duration
 GRACE_S: Final = 15.0
 """A new problem raises no alert for so long. Requests wait through a move, and most certificates
 arrive within seconds."""
+
+TOO_OLD: Final = "the running ingress is too old for paths, redirects, networks and proxies"
+UPGRADE_INGRESS: Final = "restart muster-worker on its host: muster where ingress"
 
 NAMES_SHOWN: Final = 5
 
@@ -37,7 +40,7 @@ def route_problems(
     conditions = program_conditions(overview, wall) if overview.routes else {}
     for view in overview.routes:
         for problem in [outage] if outage else problems_of(view, overview, wall):
-            affected[problem.key].append(view.route.name)
+            affected[problem.key].append(view.route.prefix)
             if problem.key not in found or problem.severity is Severity.ERROR:
                 found[problem.key] = problem
     for key, problem in found.items():
@@ -55,24 +58,44 @@ def route_problems(
 
 def ingress_outage(overview: Overview, wall: float) -> Problem | None:
     """The problem of all routes while no ingress runs."""
-    program = overview.programs.get(ingress.NAME)
-    states = (each.state for each in overview.instances if each.name == ingress.NAME and each.epoch)
+    name = ingress.NAME
+    if name in overview.programs and ingress.is_issuer(overview.programs[name].task):
+        name = ingress.FRONT
+    program = overview.programs.get(name)
+    states = (each.state for each in overview.instances if each.name == name and each.epoch)
     if program is None or not ingress.is_ingress(program.task):
         reason, fix = "there is no ingress", "muster ingress enable --address A/P"
     elif not program.is_wanted:
         reason, fix = "the ingress is stopped", "muster start ingress"
     elif not any(state is None or condition_of(program, state).is_up for state in states):
-        reason, fix = "the ingress is not running", "muster explain ingress"
+        reason, fix = "the ingress is not running", f"muster explain {name}"
     else:
         return None
     return Problem("ingress", "", Severity.ERROR, f"no route is served: {reason}", fix, wall)
 
 
+def has_old_ingress(overview: Overview) -> bool:
+    """Whether the worker of an earlier release runs the ingress, which may then be as old."""
+    old = [each.session for each in overview.leases if each.is_old_worker]
+    held = overview.instances if old else ()
+    return any(each.name == ingress.NAME and each.allocation.session in old for each in held)
+
+
 def problems_of(view: RouteView, overview: Overview, wall: float) -> list[Problem]:
     """The problems of one route while the ingress runs, that of its backend first."""
-    report = overview.ingress.names.get(view.route.name, NameReport())
-    found = _of_backend(view, report, wall), _of_certificate(view, report, wall)
+    name = view.route.name
+    is_unreported = name not in overview.ingress.names
+    if is_unreported and has_old_ingress(overview) and name in names_with_rules(overview.routes):
+        text = f"{name} is not served: {TOO_OLD}"
+        return [Problem(f"route:{view.program}", "", Severity.ERROR, text, UPGRADE_INGRESS, wall)]
+    report = overview.ingress.names.get(view.route.prefix, NameReport())
+    found = _of_backend(view, report, wall), _of_certificate(view, overview, wall)
     return [problem for problem in found if problem is not None]
+
+
+def names_with_rules(views: Iterable[RouteView]) -> set[str]:
+    """The host names that an ingress of release 0.5.0 would serve wrongly, or to everybody."""
+    return {each.route.name for each in views if each.route.path or each.redirect or each.allowed}
 
 
 def _of_backend(view: RouteView, report: NameReport, wall: float) -> Problem | None:
@@ -81,6 +104,8 @@ def _of_backend(view: RouteView, report: NameReport, wall: float) -> Problem | N
     severity = Severity.ERROR
     if view.is_contested:
         reason, fix = "two programs claim it", "remove one of the routes: muster routes"
+    elif view.redirect:
+        return None
     elif view.is_stopped:
         reason, fix = f"{name} is stopped", f"muster start {name}"
         severity = Severity.INFO
@@ -95,15 +120,18 @@ def _of_backend(view: RouteView, report: NameReport, wall: float) -> Problem | N
     else:
         return None
     lack = "a failing backend" if len(view.nodes) > 1 else "no backend"
-    text = f"{view.route.name} has {lack}: {reason}"
+    text = f"{view.route.prefix} has {lack}: {reason}"
     return Problem(f"route:{name}", "", severity, text, fix, wall)
 
 
-def _of_certificate(view: RouteView, report: NameReport, wall: float) -> Problem | None:
+def _of_certificate(view: RouteView, overview: Overview, wall: float) -> Problem | None:
     name = view.route.name
+    report = overview.ingress.names.get(name, NameReport())
     left_s = report.expires - wall
     warning_s = min(EXPIRY_WARNING_S, EXPIRY_WARNING_FRACTION * (report.expires - report.issued))
     fix = "check that the name points to the ingress; muster logs ingress"
+    if ingress.is_issuer(overview.programs[ingress.NAME].task):
+        fix = "check that the name points to the ingress, with port 80 open; muster ingress retry"
     if not report.expires:
         text = f"{name} has no certificate yet"
     elif left_s <= 0:

@@ -27,7 +27,7 @@ from muster.store.commands.contents import Contents, listed, programs_of
 from muster_protocol.base.crypto.keyring import Keyring
 from muster_protocol.errors import LocalError, StorageCorrupt, UsageError
 from muster_protocol.limits import TRANSACTION_BYTES_MAX, TRANSACTION_MAX
-from muster_protocol.programs import pools
+from muster_protocol.programs import fronts, pools
 from muster_protocol.programs.agent_names import program_of_key
 from muster_protocol.programs.declare import renamed
 from muster_protocol.programs.dependencies import stored_files
@@ -119,6 +119,8 @@ class _Restore:
             programs[name] = rollout.good or saved[name]
         if pools.is_pool(saved[name].task) and (queue := pools.queue_name(name)) in saved:
             programs[queue] = saved[queue]
+        others = (each for each in fronts.companions(name) if each in saved)
+        programs |= {each: saved[each] for each in others if fronts.is_part(saved[each].task)}
         return {each: renamed(p, dict(self._args.rename)) for each, p in programs.items()}
 
     def declare(self, name: str, program: Program) -> None:

@@ -30,7 +30,7 @@ from muster_protocol.control.programs import (
     ProgramLogItem,
     ProgramRow,
 )
-from muster_protocol.control.routes import RouteRow
+from muster_protocol.control.routes import RouteRow, rules_in_words
 from muster_protocol.control.visibility import PROGRAM_PROBLEMS
 from muster_protocol.health.signs import format_value
 from muster_protocol.programs.conditions import Down, Impaired, serves
@@ -115,28 +115,31 @@ def _image(container: Container | None) -> str:
 
 
 def _routes(view: PageView, row: ProgramRow) -> Html:
-    if row.program is None or not row.program.routes:
+    if row.program is None or not (row.program.routes or row.program.redirects):
         return join()
     if view.routes is None:
         return section("Routes", tag("p", NO_LEADER))
     rows = [
         [
-            route.name,
+            route.prefix,
             _route_state(route),
             route.member,
-            str(route.port),
+            str(route.port or ""),
             ", ".join(f"{backend.node}:{backend.port}" for backend in route.backends),
             clock(route.expires, view.wall) if route.expires else "",
         ]
         for route in view.routes_of(row.name)
     ]
     headings = ["Name", "State", "Member", "Port", "Backends", "Certificate expires (UTC)"]
-    return section("Routes", records(headings, rows, "routes"))
+    rules = (
+        tag("p", each) for each in rules_in_words(view.routes_of(row.name), view.routes.proxies)
+    )
+    return section("Routes", records(headings, rows, "routes"), *rules)
 
 
 def _route_state(route: RouteRow) -> Html:
     if not route.problem:
-        return marked("good", "served")
+        return marked("good", f"redirects to {route.redirect}" if route.redirect else "served")
     return marked("bad" if route.is_down else "warn", route.problem)
 
 

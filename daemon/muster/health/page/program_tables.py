@@ -88,7 +88,7 @@ def entrances(row: ProgramRow) -> str:
     """Where users reach a program."""
     if row.program is None:
         return ""
-    names = [route.name for route in row.program.routes]
+    names = [route.prefix for route in row.program.routes]
     if len(names) > ROUTES_SHOWN:
         names[ROUTES_SHOWN:] = [f"{len(names) - ROUTES_SHOWN} more"]
     return ", ".join(filter(None, (*names, row.program.task.address)))

@@ -265,7 +265,7 @@ def _plan(
     from muster_protocol.control.programs import ApplyResult
     from muster_protocol.programs.addresses import address_conflicts, check_address
     from muster_protocol.programs.declare import check_no_overlap
-    from muster_protocol.programs.ingress import is_ingress
+    from muster_protocol.programs.fronts import is_part
     from muster_protocol.programs.routes import check_names
 
     listed = context.client.programs.list().programs
@@ -273,7 +273,7 @@ def _plan(
     _check_count(args.file, len(running.keys() | wanted.keys()))
     others = [name for name in running if name not in wanted]
     if _route_names(fields["program"] for fields in wanted.values()):  # these need the ingress
-        others = [name for name in others if not is_ingress(running[name].task)]
+        others = [name for name in others if not is_part(running[name].task)]
     removed = others if args.prune else []
     retained = [] if args.prune else others
     if removed:
@@ -299,7 +299,7 @@ def _plan(
         with faults.of(name):
             check_address(name, after, running.get(name))
             check_no_overlap(name, after, running.get(name))
-            if after[name].routes:
+            if after[name].routes or after[name].redirects:
                 rest = (each for each in after.items() if each[0] != name)
                 check_names(after[name], running.get(name), rest)
     faults.refuse()
@@ -307,7 +307,9 @@ def _plan(
 
 
 def _route_names(programs: Iterable[Program]) -> set[str]:
-    return {route.name for program in programs for route in program.routes}
+    from muster_protocol.programs.routes import prefixes_of
+
+    return {prefix for program in programs for prefix in prefixes_of(program)}
 
 
 @contextlib.contextmanager

@@ -16,6 +16,7 @@ from muster.agents.commands import packing
 from muster.control.cli.parser import Misused
 from muster.scheduler.commands.local_files import LocalFiles
 from muster.scheduler.commands.option_tables import from_table
+from muster.scheduler.commands.option_values import allow_lists, redirects
 from muster.scheduler.commands.run_options import add_options, fields_of, given
 from muster_protocol.errors import UsageError
 from muster_protocol.programs.records import (
@@ -89,6 +90,8 @@ def declared(
         zone=args.zone or (host_zone(context.environ.get("TZ", "")) if args.cron else ""),
         ports=_named_ports([args, *members], task),
         routes=_routes(args, task),
+        redirects=redirects([each for table in (args, *members) for each in table.redirect]),
+        allow_from=allow_lists([each for table in (args, *members) for each in table.allow_from]),
     )
     program = Program(task=task, data=DataRules(**rules) if rules else None, **fields)
     tables = [("", args), *((f"{member.name}/", member) for member in members)]

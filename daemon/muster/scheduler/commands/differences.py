@@ -27,8 +27,10 @@ def differences(before: Program | None, after: Program, changes: Sequence[str] =
     lines = [
         *_of_task(old.task, after.task),
         *_of_fields("data", old.data, after.data),
-        *_of_fields("program", old, after, but=("routes",)),
+        *_of_fields("program", old, after, but=("routes", "redirects", "allow_from")),
         *_by_name("route", _routes(old), _routes(after), "{} -> {}".format),
+        *_by_name("redirect", old.redirects, after.redirects, "{} -> {}".format),
+        *_by_name("allow-from", _lists(old), _lists(after), "{} -> {}".format),
     ]
     has_new_id = bool(old.secrets_id and after.secrets_id) and old.secrets_id != after.secrets_id
     has_same_names = old.task.secrets == after.task.secrets
@@ -40,8 +42,12 @@ def differences(before: Program | None, after: Program, changes: Sequence[str] =
     return lines
 
 
+def _lists(program: Program) -> dict[str, str]:
+    return {prefix: ",".join(networks) for prefix, networks in program.allow_from.items()}
+
+
 def _routes(program: Program) -> dict[str, str]:
-    return {each.name: f"{each.member}:{each.port}".lstrip(":") for each in program.routes}
+    return {each.prefix: f"{each.member}:{each.port}".lstrip(":") for each in program.routes}
 
 
 def _of_task(old: Task, new: Task) -> Iterator[str]:

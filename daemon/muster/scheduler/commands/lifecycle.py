@@ -37,7 +37,17 @@ muster restart shop/db      # one member of a group, while the others run on
 
 
 def _start(args: argparse.Namespace, context: Context) -> int:
-    return _begin(context, "programs.start", args.names)
+    return _begin(context, "programs.start", [*args.names, *_companions(context, args.names)])
+
+
+def _companions(context: Context, names: list[str]) -> list[str]:
+    """The other programs of the ingress, for which a command that names it waits, too."""
+    from muster_protocol.programs.fronts import companions, is_part
+
+    others = [each for name in names for each in companions(name) if each not in names]
+    rows = context.client.programs.list().programs if others else ()
+    parts = [row.name for row in rows if row.program and is_part(row.program.task)]
+    return [name for name in reversed(others) if name in parts]
 
 
 def _restart(args: argparse.Namespace, context: Context) -> int:
@@ -108,7 +118,8 @@ muster rm web               # its files stay on the hosts; the state of an agent
 def _stop(args: argparse.Namespace, context: Context) -> int:
     from muster.scheduler.commands.waiting import end_each
 
-    return end_each(context, "programs.stop", args.names, "{} has stopped".format)
+    names = [*_companions(context, args.names), *args.names]
+    return end_each(context, "programs.stop", names, "{} has stopped".format)
 
 
 def _rm(args: argparse.Namespace, context: Context) -> int:
@@ -141,6 +152,7 @@ def _rm(args: argparse.Namespace, context: Context) -> int:
         row.name for row in listed.programs if row.program and is_pool_queue(row.program.task)
     ]
     theirs = [name for name in queues if name in map(queue_name, args.names)]
+    theirs += _companions(context, args.names)
     names = theirs + [name for name in args.names if name not in theirs]  # waits for both
     return end_each(context, "programs.remove", names, done)
 

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from muster.control.cli.parser import UNITS_S, count, pair, seconds
+from muster_protocol.errors import UsageError
 from muster_protocol.programs.records import GPU, REPLICAS_MAX, Artifact, Health, Route
 from muster_protocol.types import MAIL_ADDRESS
 
@@ -151,15 +152,65 @@ def port_number(text: str) -> int:
 
 
 def route(text: str) -> Route:
-    """`shop.example.org:8000`. The daemon checks the name."""
-    name, _, number = text.rpartition(":")
-    if not name or "/" in text:
+    """`shop.example.org:8000` or `shop.example.org/api:8000`. The daemon checks name and path."""
+    prefix, _, number = text.rpartition(":")
+    if not prefix or "/" in number or "://" in text:
         raise ArgumentTypeError(f"{text!r} is no route such as shop.example.org:8000")
-    return Route(name=name.lower().removesuffix("."), port=port_number(number))
+    name, slash, path = _prefix(prefix).partition("/")
+    return Route(name=name, path=slash + path, port=port_number(number))
+
+
+def _prefix(text: str) -> str:
+    """A host name, perhaps with a path, in its stored spelling."""
+    name, slash, path = text.strip().removeprefix("https://").partition("/")
+    return name.lower().removesuffix(".") + (slash + path).removesuffix("/")
 
 
 def _route_texts(routes: tuple[Route, ...]) -> list[str]:
-    return [f"{each.name}:{each.port}" for each in routes]
+    return [f"{each.prefix}:{each.port}" for each in routes]
+
+
+def redirect(text: str) -> tuple[str, str]:
+    """`www.example.org=example.org`."""
+    name, _, target = text.partition("=")
+    if not (name and target):
+        raise ArgumentTypeError(f"{text!r} is no redirect such as www.example.org=example.org")
+    return _prefix(name), _prefix(target)
+
+
+def redirects(pairs: list[tuple[str, str]]) -> dict[str, str]:
+    """Errors: UsageError if a name has two targets."""
+    targets: dict[str, str] = {}
+    for name, target in pairs:
+        if targets.setdefault(name, target) != target:
+            raise UsageError(f"{name} has two redirects: keep one")
+    return targets
+
+
+def networks(text: str) -> list[str]:
+    """Networks with commas or white space between them. The daemon checks each."""
+    if not (found := text.replace(",", " ").split()):
+        raise ArgumentTypeError("name a network, such as 192.0.2.0/24")
+    return found
+
+
+def _allowed(text: str) -> tuple[str, list[str]]:
+    prefix, _, listed = text.partition("=")
+    if not (prefix and listed):
+        raise ArgumentTypeError(f"{text!r} is no list such as example.org/admin=192.0.2.0/24")
+    return _prefix(prefix), networks(listed)
+
+
+def allow_lists(pairs: list[tuple[str, list[str]]]) -> dict[str, tuple[str, ...]]:
+    """The networks of a repeated name or path add up."""
+    lists: dict[str, tuple[str, ...]] = {}
+    for prefix, listed in pairs:
+        lists[prefix] = tuple(dict.fromkeys((*lists.get(prefix, ()), *listed)))
+    return lists
+
+
+def _allowed_texts(lists: Mapping[str, tuple[str, ...]]) -> list[str]:
+    return [f"{prefix}={','.join(listed)}" for prefix, listed in lists.items()]
 
 
 def shell(text: str) -> tuple[str, ...]:
@@ -246,6 +297,9 @@ KINDS: Final[Mapping[str, Kind]] = {
     "emails": Kind(mail_address, [], "append", tuple, list),
     "ports": Kind(port, [], "append"),
     "routes": Kind(route, [], "append", tuple, _route_texts),
+    "redirects": Kind(redirect, [], "append", redirects, lambda x: list(map("=".join, x.items()))),
+    "allowed": Kind(_allowed, [], "append", allow_lists, _allowed_texts),
+    "networks": Kind(networks, [], "extend", tuple, list),
     "files": Kind(unset=()),
     "digest": Kind(digest, ""),
     "artifacts": Kind(stored_artifact, [], "append"),

@@ -240,6 +240,8 @@ def _note_dropped(context: Context, program: Program, changes: list[str]) -> Non
         "replicas": program.replicas == 1 and not program.everywhere,
         "targets": not program.targets,
         "routes": not program.routes,
+        "redirects": not program.redirects,
+        "allow_from": not program.allow_from,
         "artifacts": not program.task.artifacts,
         "needs": not program.task.needs,
     }

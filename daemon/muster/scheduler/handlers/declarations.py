@@ -31,7 +31,16 @@ from muster_protocol.control.declarations import DeclarationItem, DeclarationsPa
 from muster_protocol.control.rollouts import DeclarationRow, HistoryResult, RollbackParams
 from muster_protocol.control.visibility import HIDDEN, has_hidden_values
 from muster_protocol.errors import Refused, UsageError
-from muster_protocol.programs import declare, history, ingress, members, pools, rollouts, routes
+from muster_protocol.programs import (
+    declare,
+    fronts,
+    history,
+    ingress,
+    members,
+    pools,
+    rollouts,
+    routes,
+)
 from muster_protocol.programs.addresses import check_address
 from muster_protocol.programs.artifacts import blobs_of
 from muster_protocol.programs.dependencies import stored_files, with_digests
@@ -49,6 +58,7 @@ from muster_protocol.programs.records import (
 from muster_protocol.programs.requirements import ACCEPTED_EARLY, required_features
 from muster_protocol.programs.rules.storage import size_note
 from muster_protocol.scheduler.instances import may_move
+from muster_protocol.scheduler.route_problems import TOO_OLD, UPGRADE_INGRESS, has_old_ingress
 from muster_protocol.scheduler.stored import no_program
 from muster_protocol.store.commands import Done, Get
 
@@ -257,7 +267,8 @@ class DeclarationHandlers(LeaderHandlers):
         with contextlib.suppress(Refused):
             if after.fence and not (await self._overview()).can_fence:
                 return NO_FENCING
-            if after.routes and not await StoredRecords(self._node).read(PROGRAMS + ingress.NAME):
+            is_routed = after.routes or (after.redirects and params.name != ingress.NAME)
+            if is_routed and not await StoredRecords(self._node).read(PROGRAMS + ingress.NAME):
                 return "no route is served yet: muster ingress enable --address A/P"
         volumes = after.task.container.volumes if after.task.container is not None else ()
         local = [volume.partition(":")[0] for volume in volumes if volume.startswith("/")]
@@ -276,6 +287,9 @@ class DeclarationHandlers(LeaderHandlers):
                 await until_cluster_version(self._node, feature)
             else:  # a downgrade would lose it
                 await require_feature(self._node, feature, use)
+        needs_rules = routes.has_rules(wanted) and not ingress.is_issuer(wanted.task)
+        if needs_rules and has_old_ingress(await self._overview()):
+            raise Refused("unsupported", f"{TOO_OLD}: {UPGRADE_INGRESS}")
 
     async def _check_others(
         self, records: StoredRecords, name: str, wanted: Program, *, takes_address: bool = False
@@ -358,7 +372,8 @@ class DeclarationHandlers(LeaderHandlers):
             if only not in records:
                 raise no_program(only)
             has_queue = pools.is_pool(DECODERS[PROGRAMS].decode(records[only]).task)
-            names = (only, pools.queue_name(only)) if has_queue else (only,)
+            others = (pools.queue_name(only),) if has_queue else fronts.companions(only)
+            names = (only, *others)
             records = {name: records[name] for name in names if name in records}
         for name, record in records.items():
             if caller.rights.covers("deploy", name):

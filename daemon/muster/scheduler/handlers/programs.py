@@ -42,7 +42,7 @@ from muster_protocol.control.bases import DoneResult, NoParams
 from muster_protocol.control.visibility import within_one_reply
 from muster_protocol.errors import Refused, UsageError
 from muster_protocol.membership.member import resolve_member
-from muster_protocol.programs import declare, members
+from muster_protocol.programs import declare, fronts, members
 from muster_protocol.programs.exchange import Phase
 from muster_protocol.programs.history import history_key
 from muster_protocol.programs.pools import is_pool_queue, queue_name
@@ -175,9 +175,13 @@ class ProgramHandlers(LeaderHandlers):
     # --- programs ---------------------------------------------------------------------------
 
     async def programs_stop(self, params: p.ProgramParams, caller: Caller) -> DoneResult:
+        for companion in await self._companions(params):
+            await self.programs_stop(companion, caller)
         return await self._change("stop", params, caller, lambda old: replace(old, is_wanted=False))
 
     async def programs_start(self, params: p.ProgramParams, caller: Caller) -> DoneResult:
+        for companion in await self._companions(params):
+            await self.programs_start(companion, caller)
         allocations = await self._allocations(params.name)
         is_running = any(allocation.session for allocation in allocations)
         change = partial(declare.started, is_running=is_running, wall=self._after_runs(allocations))
@@ -221,6 +225,15 @@ class ProgramHandlers(LeaderHandlers):
         await self._change("restart", params, caller, restart, member=params.member)
         return DoneResult(message=f"{name}/{params.member} restarts")
 
+    async def _companions(self, params: p.ProgramParams) -> list[p.ProgramParams]:
+        """The same request for the other programs of the ingress, if this one names it."""
+        found = []
+        for name in fronts.companions(params.name):
+            _, program = await _read(StoredRecords(self._node), name)
+            if program is not None and fronts.is_part(program.task):
+                found.append(replace(params, name=name))
+        return found
+
     async def _allocations(self, name: str) -> list[Allocation]:
         allocations = await StoredRecords(self._node).list_prefix(allocation_key(name, ""))
         return [DECODERS[ALLOCATIONS].decode(allocation.value) for allocation in allocations]
@@ -263,6 +276,8 @@ class ProgramHandlers(LeaderHandlers):
         _, queue = await _read(records, queue_name(name))
         if queue is not None and is_pool_queue(queue.task):  # first, so that a retry finds the pool
             await self.programs_remove(replace(params, name=queue_name(name)), caller)
+        for companion in await self._companions(params):
+            await self.programs_remove(companion, caller)
         self._audit.command(caller, "rm", {"program": name})
         versions = Versions(self._node, records, name)
         retained = await versions.retained()

@@ -16,7 +16,7 @@ async def claimed(
     Errors: UsageError if another program has one of its names."""
     before = versions.program
     alone = routes.with_host_ports(name, wanted, before)
-    if not wanted.routes or (before is not None and _claims(alone) <= _claims(before)):
+    if _claims(alone) <= (_claims(before) if before is not None else set()):
         return alone
     await versions.serialize_by(routes.LAST_CLAIM)
     others = [(other, each) for other, each in await _claimants(records) if other != name]
@@ -25,8 +25,9 @@ async def claimed(
     return routes.with_host_ports(name, wanted, before, [program for _, program in others])
 
 
-def _claims(program: Program) -> set[tuple[str, int]]:
-    return {(route.name, routes.assigned_port(program, route)) for route in program.routes}
+def _claims(program: Program) -> set[tuple[str, int | str]]:
+    ports = ((route.prefix, routes.assigned_port(program, route)) for route in program.routes)
+    return {*ports, *program.redirects.items()}
 
 
 async def _claimants(records: StoredRecords) -> list[tuple[str, Program]]:

@@ -49,16 +49,19 @@ def why_no_ingress(command: ProcessSpec, settings: Settings, *, runs_here: bool)
     if reason := _why_not_haproxy(path, command.account):
         return reason
     is_ipv6 = ":" in settings.listen
+    is_wildcard = settings.local_address != settings.listen
+    unused = "::1" if is_ipv6 else UNUSED_ADDRESS
     for port in () if runs_here else (settings.http_port, settings.https_port):
         try:
             with socket.socket(socket.AF_INET6 if is_ipv6 else socket.AF_INET) as trial:
                 trial.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-                trial.bind(("::1" if is_ipv6 else UNUSED_ADDRESS, port))
+                trial.bind((settings.listen if is_wildcard else unused, port))
         except OSError as error:
             if error.errno != errno.EADDRINUSE:
                 return f"it cannot listen on port {port}: {error.strerror}"
             advice = "if that is the host's own Caddy: systemctl disable --now caddy"
-            return f"another server has port {port} on all addresses; {advice}"
+            where = "" if is_wildcard else " on all addresses"
+            return f"another server has port {port}{where}; {advice}"
     return ""
 
 
