@@ -77,6 +77,9 @@ CAUSES = Feature("codes for the reasons why instances have ended", 6, control_mi
 
 SIDE_MEMBERS = Feature("a side member fails without its group, from the group's next start", 7, 7)
 LOCAL_IMAGES = Feature("a rollback to the earlier build of a local image", 7, 7)
+MIGRATIONS = Feature("a member with `migration`", 7, 7)
+MEMBER_JOBS = Feature("a member with `cron`", 7, 7)
+LAST_LINES = Feature("the stored last lines of failures, for `muster logs --failed`", 7)
 DAMAGED_FILES = Feature("damaged files of artifacts are a problem in the status", 7, 7)
 HELD_LISTS = Feature("the ingress and DNS keep their last answers without a leader", 7, 7)
 KEEPERS = Feature("keepers, `muster failover pause`, and a time in `cluster.failover`", 7, 7)
