@@ -8,6 +8,8 @@ also one that does not know them.
     programs/NAME        `Program`: what a user wants to run, written by `muster run`
     places/NAME/SLOT     `Allocation`: which worker holds one instance, written by the leader alone
     updates/NAME/SLOT    `Update`: a newer version that this instance got while it ran
+    runs/NAME/MEMBER     `MemberJob`: the newest run of a member with a schedule (`member_jobs`)
+    last-lines/NAME/M    `LastLines`: the output before the newest failure (`last_lines`)
     sessions/ID          `WorkerSession`: one lease of one worker, written by the leader alone
     former-sessions/ID   the same for a former cluster, until its programs resume
     pauses/failover      `Pause`: an operator has paused failover
@@ -299,6 +301,16 @@ class ConfigFile(Record, frozen=True, kw_only=True):
     is_executable: bool = False
 
 
+class Schedule(Record, frozen=True, kw_only=True):
+    """When a member of a group runs. Each field means what it does in the `Program` of a job."""
+
+    cron: str
+    zone: str = ""
+    retry: bool = False
+    delay_s: Seconds = 0.0
+    waits: bool = False
+
+
 class Task(Record, frozen=True, kw_only=True):
     """What one instance of a `Program` runs: a `command`, a systemd `unit`, a `container`, an
     `agent`, or a group of `members`. The other fields set its user, environment, limits and health
@@ -379,6 +391,11 @@ class Task(Record, frozen=True, kw_only=True):
     blobs: dict[Digest, UInt] = {}
     """Set by the cluster: the sizes of its artifacts, and of code that is too large for the store,
     by digest. A group lists those of its members, too."""
+    is_migration: bool = False
+    """If this member changes, the members before it run on, and those after it restart. The daemon
+    sets `once` with it."""
+    schedule: Schedule | None = None
+    """This member is a cron job. It does not start with its group."""
 
     @property
     def gpus(self) -> int:

@@ -28,6 +28,7 @@ from muster_protocol.programs.records import (
     Health,
     Program,
     Route,
+    Schedule,
     Task,
 )
 from muster_protocol.programs.workloads import (
@@ -75,7 +76,7 @@ def declared(
     command = args.command[1:] if args.command[:1] == ["--"] else args.command
     local = LocalFiles(directory, context)
     members = getattr(args, "members", ())
-    task = _group(args, local) if members else _task(args, local)
+    task = _group(args, local, context) if members else _task(args, local)
     uploads = Uploads(name, directory, context)
     task = _with_artifacts(replace(task, command=tuple(command)), args, uploads)
     args.artifact_paths = uploads.paths  # they are not packed as code, too
@@ -162,7 +163,7 @@ def default_stop_s(task: Task) -> float:
             return STOP_TIMEOUT_S
 
 
-def _group(args: argparse.Namespace, local: LocalFiles) -> Task:
+def _group(args: argparse.Namespace, local: LocalFiles, context: Context) -> Task:
     if args.network not in ("", GROUP_NETWORK):
         raise UsageError(
             f'the network of a group is "{GROUP_NETWORK}": write any other for each member'
@@ -172,7 +173,7 @@ def _group(args: argparse.Namespace, local: LocalFiles) -> Task:
     members = []
     for number, member in enumerate(args.members, start=1):
         try:
-            members.append(_member(member, local))
+            members.append(replace(_member(member, local), schedule=_schedule(member, context)))
         except UsageError as error:
             raise UsageError(f"member {number}: {error}") from error
     task = replace(_task(args, local), members=tuple(members), has_network=bool(args.network))
@@ -180,8 +181,9 @@ def _group(args: argparse.Namespace, local: LocalFiles) -> Task:
 
 
 def _member(args: argparse.Namespace, local: LocalFiles) -> Task:
-    if args.once and args.restart:
-        raise UsageError("with `once`, it never restarts: leave out `restart`")
+    ending = next((key for key in ("migration", "once", "cron") if getattr(args, key)), "")
+    if ending and args.restart:
+        raise UsageError(f"with `{ending}`, it never restarts: leave out `restart`")
     task = _task(args, local)
     if args.alias and task.container is None:
         raise UsageError("only a container has `alias`: name its `image`")
@@ -195,6 +197,21 @@ def _member(args: argparse.Namespace, local: LocalFiles) -> Task:
     if args.restart in ("on-failure", "no"):
         task = replace(task, restart=args.restart, restarts_alone=True)
     return replace(task, name=args.name)
+
+
+def _schedule(member: argparse.Namespace, context: Context) -> Schedule | None:
+    options = [
+        each for each in given(member, "program") if each.field in Schedule.__struct_fields__
+    ]
+    if not options:
+        return None
+    if not member.cron:
+        raise UsageError(f"`{options[0].key}` is about a schedule: name that as `cron`")
+    if member.port:
+        raise UsageError("with `cron`, it serves nobody: leave out `port`")
+    fields = fields_of(member, "program")
+    schedule = Schedule(**{each.field: fields[each.field] for each in options})
+    return replace(schedule, zone=member.zone or host_zone(context.environ.get("TZ", "")))
 
 
 def _named_ports(tables: list[argparse.Namespace], task: Task) -> dict[str, int]:
@@ -324,7 +341,8 @@ def _typed(name: str, context: Context) -> bytes:
 
 def warn_of_zone(name: str, args: argparse.Namespace, context: Context) -> None:
     """A laptop and a CI job would give one schedule different time zones."""
-    if args.cron and not args.zone and context.address:
+    tables = (args, *getattr(args, "members", ()))
+    if any(each.cron and not each.zone for each in tables) and context.address:
         zone = f"this machine's time zone, {host_zone(context.environ.get('TZ', ''))}"
         context.terminal.note(f"the schedule of {name} uses {zone}: `zone` names another")
 

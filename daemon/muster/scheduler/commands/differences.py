@@ -15,7 +15,15 @@ import msgspec
 
 from muster.scheduler.commands.option_values import KINDS, shell
 from muster_protocol.programs.options import BY_PATH, DEFAULTS, Option
-from muster_protocol.programs.records import Artifact, ConfigFile, Container, Health, Program, Task
+from muster_protocol.programs.records import (
+    Artifact,
+    ConfigFile,
+    Container,
+    Health,
+    Program,
+    Schedule,
+    Task,
+)
 
 NONE: Final = "(none)"
 
@@ -60,7 +68,9 @@ def _of_task(old: Task, new: Task) -> Iterator[str]:
     yield from _of_fields("agent", old.agent, new.agent)
     yield from _of_fields("deps", old.deps, new.deps)
     apart = ("container", "deps", "health", "environment", "secrets", "files", "members", "name")
-    yield from _of_fields("task", old, new, but=(*apart, "restart", "restarts_alone", "artifacts"))
+    of_member = ("restart", "restarts_alone", "schedule")
+    yield from _of_fields("task", old, new, but=(*apart, *of_member, "artifacts"))
+    yield from _of_fields("program", old.schedule, new.schedule or Schedule(cron=""))
     policies = [
         each.restart or ("alone" if each.restarts_alone else "group") for each in (old, new)
     ]

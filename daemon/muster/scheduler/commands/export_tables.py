@@ -54,7 +54,7 @@ def table_of(name: str, program: Program) -> dict[str, Any]:
         "project": None,
         "data-from": None,  # it counts for one start, and the daemon keeps it
         "stopped": not program.is_wanted,
-        "members": [_member_table(program, *each) for each in members],
+        "members": [_member_table(name, program, *each) for each in members],
     }
     if task.command[:1] == ("--",):  # `declared` takes the first one for the end of the options
         computed["command"] = ["--", *task.command]
@@ -71,10 +71,20 @@ def table_of(name: str, program: Program) -> dict[str, Any]:
     return _table(program, computed)
 
 
-def _member_table(program: Program, name: str, member: Task, ports: list[str]) -> dict[str, Any]:
+def _member_table(
+    group: str, program: Program, name: str, member: Task, ports: list[str]
+) -> dict[str, Any]:
     secrets = member.name and dict.fromkeys(program.task.secrets_of(member.name), STORED)
     routes = tuple(route for route in program.routes if route.member == name)
-    table = _table(Program(task=member, routes=routes), {"port": ports, "secret": secrets})
+    times = msgspec.structs.asdict(member.schedule) if member.schedule else {}
+    own = Program(task=member, routes=routes, **times)
+    computed = {
+        "port": ports,
+        "secret": secrets,
+        "random-delay": own.delay_s and _longest_delay(f"{group}/{name}", int(own.delay_s)),
+        **({"once": None} if member.is_migration else {}),
+    }
+    table = _table(own, computed)
     return table | ({"restart": member.restart} if member.restart else {})
 
 
