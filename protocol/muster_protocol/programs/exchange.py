@@ -229,6 +229,8 @@ class HostFacts(msgspec.Struct, frozen=True, array_like=True):
     cores: UInt = 0
     booted: Wall = 0.0
     gpus: tuple[Gpu, ...] = ()
+    architecture: str = ""
+    """Such as "amd64"; "" from an older worker."""
 
 
 class SetAside(msgspec.Struct, frozen=True, array_like=True):

@@ -133,6 +133,7 @@ class HostView(msgspec.Struct, frozen=True, array_like=True):
     shortage: Shortage | None = None
     gpus: tuple[Gpu, ...] = ()
     failover: FailoverTime = FailoverTime()
+    architecture: str = ""
 
 
 class LeaseView(msgspec.Struct, frozen=True, array_like=True):

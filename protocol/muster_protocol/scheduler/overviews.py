@@ -107,6 +107,7 @@ class Overviews(msgspec.Struct, frozen=True):
                     shortage=outcome.shortages.get(worker.node),
                     gpus=worker.renew.facts.gpus,
                     failover=worker.renew.failover,
+                    architecture=worker.renew.facts.architecture,
                 )
                 for worker in self.survey.open_workers(stored).values()
             ),
