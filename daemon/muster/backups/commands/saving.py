@@ -28,6 +28,7 @@ from muster.store.commands.contents import contents_of, counted, listed, program
 from muster.store.commands.store import save_store
 from muster.store.disaster_recovery import state_of
 from muster.store.disk.backups import read_backup
+from muster.volumes.archives.symlinks import symlinks_in
 from muster.volumes.archives.unpack import unpack
 from muster.volumes.links import outside_archive
 from muster_protocol.errors import LocalError, MusterError, StorageCorrupt, UsageError
@@ -195,7 +196,7 @@ def _save_volume(context: Context, name: str, path: Path, timeout_s: float | Non
 def _links_outside(name: str, program: Program, archive: Path, part: m.VolumePart) -> list[str]:
     """A line if symbolic links lead out of this volume. The archive is the source, because hosts
     report such links only while they replicate a volume."""
-    records = unpack(m.verified(archive, part), part.directories)
+    records = symlinks_in(archive, part.directories)
     links = outside_archive(part.directories, records, container_mounts(program.task))
     return [f"the files behind these links of {name}: {listed(links)}"] if links else []
 
