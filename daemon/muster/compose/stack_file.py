@@ -11,11 +11,10 @@ from typing import Final
 from muster.compose.project import Project
 from muster.compose.stack import Stack
 from muster.scheduler.commands.table_text import entries
-from muster_protocol.programs.images import repository
 from muster_protocol.programs.ports import published
-from muster_protocol.programs.privileges import privileges
 from muster_protocol.programs.records import DataRules
 from muster_protocol.programs.rollouts import deadline_s
+from muster_protocol.programs.worker_settings import needed_settings
 from muster_protocol.text import toml_comment, toml_key
 
 WIDTH: Final = 100
@@ -87,7 +86,7 @@ def _head(stack: Stack, project: Project, notes: list[str]) -> Iterator[str]:
     for note in notes:
         yield from _paragraph(note, "- ")
     yield from ("#", "# Each host has to allow this in its muster.toml:", "#   [worker]")
-    for line in "\n".join(entries(_allowed(stack))).split("\n"):
+    for line in "\n".join(entries(needed_settings([stack.program]))).split("\n"):
         yield toml_comment(f"#   {line}")
     yield "#"
     if "data" in stack.table:
@@ -99,24 +98,6 @@ def _head(stack: Stack, project: Project, notes: list[str]) -> Iterator[str]:
     else:
         yield from _paragraph("Before the first `muster apply`, stop the old stack:")
     yield from (toml_comment(f"#   {command}") for command in stack.commands)
-
-
-def _allowed(stack: Stack) -> dict[str, list[str]]:
-    containers = [each.container for each in stack.program.task.members if each.container]
-    allowed = {
-        "images": [pattern for each in containers for pattern in _image_patterns(each.image)],
-        "privileges": [name for each in containers for name in privileges(each)],
-        "data": list(stack.program.task.volume),
-    }
-    return {key: sorted(set(values)) for key, values in allowed.items() if values}
-
-
-def _image_patterns(image: str) -> list[str]:
-    """They allow the image and its later versions, but no other repository."""
-    name = repository(image)
-    if image == name:
-        return [name, f"{name}:*"]
-    return [f"{name}@*" if image.startswith(f"{name}@") else f"{name}:*"]
 
 
 def _suggestions(stack: Stack) -> Iterator[str]:

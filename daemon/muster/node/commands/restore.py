@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from muster.control.cli.context import Command, Context
 from muster.control.cli.parser import Parser, pair
+from muster.node.commands.worker_options import add_worker_options
 
 if TYPE_CHECKING:
     import argparse
@@ -13,6 +14,7 @@ if TYPE_CHECKING:
 
 EXAMPLES = """
 muster restore /var/backups/muster --secret-file secret   # on a new host, in place of muster init
+muster restore /var/backups/muster --secret-file secret --worker --allow-data /srv
 muster restore /var/backups/muster                        # again, after the others have joined
 muster restore /var/backups/muster --rename web1=web5     # the same, if programs name old hosts
 muster restore /var/backups/muster --only blog            # one program, into a running cluster
@@ -22,7 +24,8 @@ HELP: Final = """
 Run it twice. On a host without a running cluster, it creates a new one with the store and the
 shared data, and all programs are on hold. Let the other hosts join. The second run puts each volume
 on a host that can run its program, and starts the programs. Repeat it after an interruption.
-docs/operating/backup.md describes all steps.
+The first run takes the options of muster init, and prints the [worker] settings that the programs
+need. docs/operating/backup.md describes all steps.
 """
 
 
@@ -50,6 +53,7 @@ def _arguments(parser: Parser) -> None:
     first.add_argument(
         "--config", metavar="FILE", help="the node's settings (default: /etc/muster/muster.toml)"
     )
+    add_worker_options(parser)
     second = parser.add_argument_group("the second run")
     second.add_argument(
         "--rename",

@@ -24,21 +24,25 @@ from muster.backups.commands.one_program import restore_one
 from muster.backups.commands.restore_programs import restore_programs
 from muster.backups.commands.saving import check, read_store
 from muster.base.config.load import ConfigHost, load_paths_only
-from muster.base.config.schema import NODE_PORT, Config
+from muster.base.config.schema import NODE_PORT, Config, WorkerSection
 from muster.base.config.secret_file import read_secret_file
 from muster.base.identity import read_machine_id
 from muster.base.world import SystemEntropy
 from muster.client.errors import Conflict, SocketForbidden, Unreachable
 from muster.control.cli import render
 from muster.control.cli.context import Context, Exit
+from muster.control.cli.parser import Misused
 from muster.node.commands.setting_up import NewNode
-from muster.store.commands.contents import counted, listed
+from muster.node.commands.worker_options import Allowed, allowed_by, as_options
+from muster.scheduler.commands.table_text import entries
+from muster.store.commands.contents import counted, listed, programs_of
 from muster.store.commands.recovery import opened_state
 from muster.store.commands.store import present_cluster
 from muster.store.disk.superblock import SUPERBLOCK_NAME
 from muster_protocol.base.crypto.keyring import SECRET_BYTES, InsecureKeys, Keyring
 from muster_protocol.errors import LocalError, UsageError
 from muster_protocol.programs.records import SECRETS
+from muster_protocol.programs.worker_settings import is_covered, needed_settings
 from muster_protocol.scheduler.secret_files import display_name, sealed_with, unseal
 from muster_protocol.scheduler.stored import items
 
@@ -47,30 +51,40 @@ if TYPE_CHECKING:
 
 
 class FoundedResult(msgspec.Struct, frozen=True, kw_only=True):
-    """The first step is done. `next`: the steps that are left."""
+    """The first step is done. `next`: the steps that are left. `worker`: the settings of that
+    section with which a host can run all programs."""
 
     schema: str = "muster.restore/1"
     backup: str
     cluster: str
     next: list[str]
+    worker: dict[str, list[str]] = {}
 
 
 def run(args: argparse.Namespace, context: Context) -> int:
     """Carry out the step that is due. Returns the exit code."""
 
+    allowed = allowed_by(args)
     backup = m.newest_in(Path(args.directory), prefers_complete=True)
     if not context.names_socket or (args.config is not None and context.socket is None):
         context.socket = _settings(args, context).control.socket
     if args.only is not None:
+        if allowed is not None:
+            raise UsageError("--worker sets a new host up, and --only needs a running cluster")
         return restore_one(args, context, backup)
     origin = _origin(context)
     if origin is None:
         if (newest := m.newest_in(Path(args.directory))) != backup:
             context.terminal.note(f"{newest} is newer, but incomplete: name it to restore it")
-        return _found_cluster_here(args, context, backup)
+        return _found_cluster_here(args, context, backup, allowed)
     # A nightly job may have added backups since the first run.
     for candidate in reversed(m.backups_in(Path(args.directory))):
         if m.read_manifest(candidate).store.sha256 == origin:
+            if allowed is not None:
+                raise Misused(
+                    "--worker belongs to the first run, which is done",
+                    f"for volumes and programs: muster restore {quote(args.directory)}",
+                )
             return restore_programs(args, context, candidate)
     raise Conflict(
         f"this host runs a cluster that was not restored from {backup}; nothing changed",
@@ -102,7 +116,9 @@ def _settings(args: argparse.Namespace, context: Context) -> Config:
 # --- the first step -------------------------------------------------------------------------------
 
 
-def _found_cluster_here(args: argparse.Namespace, context: Context, backup: Path) -> int:
+def _found_cluster_here(
+    args: argparse.Namespace, context: Context, backup: Path, allowed: Allowed | None
+) -> int:
     """Make this host the first member of the restored cluster."""
 
     if args.rename or args.skip:
@@ -115,7 +131,7 @@ def _found_cluster_here(args: argparse.Namespace, context: Context, backup: Path
     manifest = check(backup)
     is_new = not (settings.cluster.secret_file or settings.cluster.insecure)
     is_new &= not (Path(settings.node.state_dir) / SUPERBLOCK_NAME).exists()
-    node = NewNode(args.config, context, is_new=is_new)
+    node = NewNode(args.config, context, is_new=is_new, worker=allowed)
     secrets = _secrets(args, context, settings, is_new=is_new)
     if is_new and not secrets:
         secrets = (SystemEntropy().token_bytes(SECRET_BYTES),)
@@ -126,23 +142,52 @@ def _found_cluster_here(args: argparse.Namespace, context: Context, backup: Path
     cluster = _restore_state(args, context, backup, manifest, node)
     if not cluster:
         return Exit.FAILED
+    if allowed is not None and not is_new:
+        node.write_worker()
+    programs = programs_of(read_store(backup, manifest)).values()
+    needed = needed_settings(programs, default_user=node.default_user)
     status = node.start(is_restored=True)
     steps = [] if status is not None else [f"start it: {node.start_command}"]
     address = status.address.removesuffix(f":{NODE_PORT}") if status is not None else "THIS_HOST"
     secret = settings.cluster.secret_file or node.secret
-    steps.append(f"on each other host: muster join {address}, with the secret in {secret}")
+    words = ["muster join", address, *map(quote, as_options(allowed))]
+    steps.append(f"on each other host: {' '.join(words)}, with the secret in {secret}")
+    if lacking := _lacking(needed, node.worker_section):
+        step = f"on each host that runs programs: add {lacking} to [worker] in {node.config}"
+        steps.append(step if allowed is None else f"{step}, and systemctl reload muster-worker")
     if manifest.contents.programs:
-        steps.append("on each host that runs programs: systemctl enable --now muster-worker")
+        if allowed is None:
+            steps.append("on each host that runs programs: systemctl enable --now muster-worker")
         steps.append(f"then, for volumes and programs: muster restore {quote(args.directory)}")
     shared = counted(manifest.shared_keys, "shared key")
     lines = [
         render.Styled(f"new cluster {cluster[:8]}: {manifest.contents.summary(shared)}", "good"),
         f"from {backup}, as of {render.local_time(manifest.store.wall)}",
         *(f"the backup lacks {file}: {reason}" for file, reason in manifest.missing.items()),
+        *(node.worker_lines() if allowed is not None else ()),
+        *_settings_lines(needed),
         *(f"next: {step}" for step in steps),
     ]
-    context.show(FoundedResult(backup=str(backup), cluster=cluster, next=steps), lambda _: lines)
+    result = FoundedResult(backup=str(backup), cluster=cluster, next=steps, worker=needed)
+    context.show(result, lambda _: lines)
     return Exit.OK
+
+
+def _lacking(needed: Allowed, section: WorkerSection) -> str:
+    """Name the settings in which this host lacks an entry; "" if it has all."""
+    keys = [
+        key
+        for key, values in needed.items()
+        if not all(is_covered(key, value, getattr(section, key)) for value in values)
+    ]
+    return f"these {', '.join(keys)}" if keys else ""
+
+
+def _settings_lines(needed: Allowed) -> list[str]:
+    if not needed:
+        return []
+    lines = "\n".join(["[worker]", *entries(needed)]).split("\n")
+    return ["its programs need these settings:", *(f"  {line}" for line in lines)]
 
 
 def _secrets(

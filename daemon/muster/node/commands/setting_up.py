@@ -24,14 +24,14 @@ from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from shlex import quote
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
 import trio
 
 from muster.base.atomic_files import replacing
 from muster.base.config.load import DEFAULT, FILE_BYTES_MAX, ConfigHost, Loaded, load_config
 from muster.base.config.paths import SYSTEM_CONFIG
-from muster.base.config.schema import NODE_PORT
+from muster.base.config.schema import NODE_PORT, WorkerSection
 from muster.base.config.secret_file import write_secret_file
 from muster.base.config.text_files import read_text
 from muster.base.identity import load_or_create, read_machine_id
@@ -136,13 +136,23 @@ class NewNode:
         """Add to [worker] in the text that `write` stores. Errors: ConfigInvalid, UsageError."""
         self._load({f"worker.{key}": values for key, values in allowed.items()})
         # The first user is the default. That must not be the one with the ingress's private keys.
-        uid = os.geteuid()
-        present = self._load().config.worker.users
-        first = present[0] if present else (pwd.getpwuid(uid).pw_name if uid else DEFAULT_USER)
-        always = {"users": [first, ingress.USER], "data": [ingress.VOLUME]}
+        always = {"users": [self.default_user, ingress.USER], "data": [ingress.VOLUME]}
         for key in OPTIONS:
             for entry in (*always.get(key, ()), *allowed.get(key, ())):
                 self._text = with_worker_entry(self._text, key, entry)
+
+    @property
+    def worker_section(self) -> WorkerSection:
+        """The settings of the worker as they are on the disk."""
+        return self._load().config.worker
+
+    @property
+    def default_user(self) -> str:
+        """The user for programs that name none."""
+        if present := self.worker_section.users:
+            return present[0]
+        uid = os.geteuid()
+        return pwd.getpwuid(uid).pw_name if uid else DEFAULT_USER
 
     def worker_lines(self) -> list[str]:
         """The messages about the worker that the user gets after `start`."""
@@ -236,12 +246,17 @@ class NewNode:
             comment = "muster cluster secret: the same on every host"
             write_secret_file(str(self.secret), format_secrets(secrets, comment=comment))
             undo.callback(self.secret.unlink)
-            with replacing(file, mode=file.stat().st_mode if file.exists() else 0o644) as new:
+            with _replacing_config(file) as new:
                 new.write(text.encode())
                 new.flush()  # a full disk must fail before there is a cluster
                 if creates_cluster:
                     _create_cluster(self.state)
             undo.pop_all()
+
+    def write_worker(self) -> None:
+        """Store what the worker is allowed, on a host that is set up already. Errors: OSError."""
+        with _replacing_config(self.config.resolve()) as new:
+            new.write(self._text.encode())
 
     def stop(self) -> None:
         """Stop the service, if this host has one."""
@@ -285,6 +300,15 @@ class NewNode:
                 raise NotDone(f"this host is set up, but not healthy yet: {state}", "muster status")
             self._context.terminal.progress(f"the node starts: {status.reason}")
             time.sleep(POLL_INTERVAL_S)
+
+
+def _replacing_config(file: Path) -> contextlib.AbstractContextManager[BinaryIO]:
+    """Replace a configuration file, so that the daemon's user can still read it."""
+    if not file.exists():
+        return replacing(file, mode=0o644)
+    status = file.stat()
+    owner = None if os.geteuid() else (status.st_uid, status.st_gid)
+    return replacing(file, mode=status.st_mode, owner=owner)
 
 
 def with_settings(text: str, settings: Mapping[str, Any], section: str = "cluster") -> str:
