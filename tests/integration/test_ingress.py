@@ -4,11 +4,9 @@ import contextlib
 import hashlib
 import http.client
 import json
-import os
 import shutil
 import socket
 import ssl
-import subprocess
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -25,7 +23,7 @@ from muster_protocol.programs.exchange import EXPIRY_TIMEOUT_S
 from muster_protocol.programs.ingress import HEALTH_PATH, IngressReport
 from testkit.chains import write_chain
 from testkit.leases import is_kept
-from testkit.routed_sites import HTTP_PORT, TIMEOUT_S, WEB_SITE, Sites, self_signed
+from testkit.routed_sites import HTTP_PORT, TIMEOUT_S, WEB_SITE, Sites, pebble, self_signed
 
 pytestmark = [
     pytest.mark.integration,
@@ -319,38 +317,6 @@ def test_a_host_says_that_another_server_has_the_port(make_cluster):
         other.bind(("", 0))  # without `listen`, it takes no connections
         port = other.getsockname()[1]
         assert "disable --now caddy" in sites.enable("--http-port", port, code=1)
-
-
-@contextlib.contextmanager
-def pebble(sites, directory, validity_s):
-    """An ACME server. Gives the options for the ingress, and its log."""
-    host = sites.cluster.host(90)
-    chain, key = self_signed(directory, f"IP:{host}")
-    settings = {
-        "listenAddress": f"{host}:14000",
-        "managementListenAddress": f"{host}:15000",
-        "certificate": str(chain),
-        "privateKey": str(key),
-        "certificateValidityPeriod": validity_s,
-    }
-    (directory / "pebble.json").write_text(json.dumps({"pebble": settings}))
-    modes = {"PEBBLE_VA_ALWAYS_VALID": "1", "PEBBLE_VA_NOSLEEP": "1", "PEBBLE_WFE_NONCEREJECT": "0"}
-    argv = ["pebble", "-config", directory / "pebble.json"]
-    log = directory / "pebble.log"
-
-    def root():
-        context = ssl.create_default_context(cafile=chain)
-        connection = http.client.HTTPSConnection(host, 15000, context=context)
-        with contextlib.suppress(OSError), contextlib.closing(connection):
-            connection.request("GET", "/roots/0")
-            return connection.getresponse().read().decode()
-
-    with log.open("w") as out, subprocess.Popen(argv, env=os.environ | modes, stdout=out) as server:
-        try:
-            sites.context.load_verify_locations(cadata=wait_for(root, TIMEOUT_S, "no pebble"))
-            yield ("--acme", f"https://{host}:14000/dir", "--acme-root", chain), log
-        finally:
-            server.kill()
 
 
 def test_certificates_survive_a_failover_and_are_in_backups(make_cluster, tmp_path):

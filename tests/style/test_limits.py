@@ -270,8 +270,8 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
         "routes in a cluster": [protocol("programs.routes:ROUTES_MAX")],
         "wait for a backend": [protocol("programs.ingress:Settings")(listen="").wait_s],
         "open requests": [daemon("ingress.controller:CONNECTIONS_MAX")],
-        "headers of a request or a response": [daemon("ingress.haproxy:HEADERS_MAX"),
-            daemon("ingress.haproxy:HEADER_BYTES_MAX")],
+        "headers of a request or a response": [daemon("ingress.haproxy_config:HEADERS_MAX"),
+            daemon("ingress.haproxy_config:HEADER_BYTES_MAX")],
         "certificates from files": [protocol("programs.declare:DECLARATION_BYTES_MAX")],
     },
     "Volumes": {

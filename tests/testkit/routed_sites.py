@@ -5,6 +5,7 @@ import getpass
 import http.client
 import itertools
 import json
+import os
 import socket
 import ssl
 import subprocess
@@ -52,7 +53,8 @@ class Sites:
 
     def enable(self, *options, code=0):
         ports = "--http-port", HTTP_PORT, "--https-port", HTTPS_PORT
-        where = "--listen", self.address, "--user", getpass.getuser()
+        listen = () if "--listen" in options else ("--listen", self.address)
+        where = *listen, "--user", getpass.getuser()
         return self.muster("ingress", "enable", *ports, *where, *options, code=code)
 
     def trust_ingress(self):
@@ -72,8 +74,8 @@ class Sites:
 
         return self.ask(find)
 
-    def connect(self, name):
-        with socket.create_connection((self.address, HTTPS_PORT), TIMEOUT_S) as plain:
+    def connect(self, name, source=""):
+        with socket.create_connection((self.address, HTTPS_PORT), TIMEOUT_S, (source, 0)) as plain:
             return self.context.wrap_socket(plain, server_hostname=name)
 
     def serial(self, name):
@@ -85,10 +87,10 @@ class Sites:
 
         return wait_for(read, TIMEOUT_S, f"{name} has no certificate")
 
-    def request(self, name, method="GET", path="/", body=None, **headers):
+    def request(self, name, method="GET", path="/", body=None, source="", **headers):
         """The answer of the site, or the status if it is not 200."""
         with contextlib.closing(http.client.HTTPConnection(name)) as connection:
-            connection.sock = self.connect(name)
+            connection.sock = self.connect(name, source)
             connection.request(method, path, body, headers)
             response = connection.getresponse()
             return json.load(response) if response.status == 200 else response.status
@@ -112,3 +114,35 @@ class Sites:
                 done.set()
         for client in clients:
             client.result()
+
+
+@contextlib.contextmanager
+def pebble(sites, directory, validity_s):
+    """An ACME server. Gives the options for the ingress, and its log."""
+    host = sites.cluster.host(90)
+    chain, key = self_signed(directory, f"IP:{host}")
+    settings = {
+        "listenAddress": f"{host}:14000",
+        "managementListenAddress": f"{host}:15000",
+        "certificate": str(chain),
+        "privateKey": str(key),
+        "certificateValidityPeriod": validity_s,
+    }
+    (directory / "pebble.json").write_text(json.dumps({"pebble": settings}))
+    modes = {"PEBBLE_VA_ALWAYS_VALID": "1", "PEBBLE_VA_NOSLEEP": "1", "PEBBLE_WFE_NONCEREJECT": "0"}
+    argv = ["pebble", "-config", directory / "pebble.json"]
+    log = directory / "pebble.log"
+
+    def root():
+        context = ssl.create_default_context(cafile=chain)
+        connection = http.client.HTTPSConnection(host, 15000, context=context)
+        with contextlib.suppress(OSError), contextlib.closing(connection):
+            connection.request("GET", "/roots/0")
+            return connection.getresponse().read().decode()
+
+    with log.open("w") as out, subprocess.Popen(argv, env=os.environ | modes, stdout=out) as server:
+        try:
+            sites.context.load_verify_locations(cadata=wait_for(root, TIMEOUT_S, "no pebble"))
+            yield ("--acme", f"https://{host}:14000/dir", "--acme-root", chain), log
+        finally:
+            server.kill()

@@ -9,7 +9,7 @@ import random
 from msgspec.structs import replace
 
 from muster.ingress.backend_list import BackendList
-from muster.ingress.haproxy import CONNECT_TIMEOUT_S
+from muster.ingress.haproxy_config import CONNECT_TIMEOUT_S
 from muster_protocol.control.routes import BackendRow, BackendsResult, RouteRow
 from muster_protocol.programs import declare, ingress, records
 from muster_protocol.programs.exchange import Launch, TryFit

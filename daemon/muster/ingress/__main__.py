@@ -2,7 +2,7 @@
 
 import sys
 
-from muster.ingress.controller import main
+from muster.ingress.main import main
 
 if __name__ == "__main__":
     sys.exit(main())

@@ -8,7 +8,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from muster.ingress.haproxy import CONNECT_TIMEOUT_S
+from muster.ingress.haproxy_config import CONNECT_TIMEOUT_S
 from muster_protocol.control.routes import BackendRow, BackendsResult
 from muster_protocol.programs.listings import HeldList, Receipt
 from muster_protocol.programs.routes import TABLE_LEASE_S

@@ -8,18 +8,23 @@ health check knows which one is right.
 from __future__ import annotations
 
 import contextlib
+import math
 import os
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+import msgspec
 import trio
 
 from muster.base.world import Clock
 from muster.ingress.haproxy import source_for
-from muster_protocol.control.routes import BackendRow
+from muster_protocol.control.routes import BackendRow, RouteRow
 
 INTERVAL_S: Final = 7.5
 TIMEOUT_S: Final = 6.0
 """`scheduler.downtime` counts on the sum of both."""
+
+RETRY_INTERVAL_S: Final = 1.0
 
 METHODS: Final = ("OPTIONS", "HEAD")
 """Most applications answer the first without rendering a page. Some servers close the connection
@@ -42,6 +47,63 @@ class Failure(NamedTuple):
     reason: str
     takes_requests: bool
     is_refused: bool = False
+
+
+class BackendProbes:
+    """Probes each backend once, however many routes lead to it."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._routes: Sequence[RouteRow] = ()
+        self._source = ""
+        self._states: dict[BackendRow, _State] = {}
+
+    def follow(self, routes: Sequence[RouteRow], source: str = "") -> None:
+        """Probe their backends from now on. `source`: the address of this host in the cluster."""
+        self._routes = routes
+        self._source = source
+        names = {backend: row.name for row in routes for backend in row.backends}
+        self._states = {backend: self._states.get(backend) or _State() for backend in names}
+        for backend, name in names.items():
+            self._states[backend].name = name
+
+    @property
+    def unanswered(self) -> set[BackendRow]:
+        """The backends whose hosts have neither accepted nor refused the newest probe."""
+        failures = ((backend, state.failure) for backend, state in self._states.items())
+        return {each for each, x in failures if x and not (x.takes_requests or x.is_refused)}
+
+    def unreachable(self) -> dict[str, str]:
+        """The names and paths whose requests fail, each with the reason."""
+        found = {}
+        for row in self._routes:
+            failures = [x for each in row.backends if (x := self._states[each].failure)]
+            have_all_failed = len(failures) == len(row.backends)
+            if reasons := [x.reason for x in failures if have_all_failed or x.takes_requests]:
+                found[row.prefix] = min(reasons)
+        return found
+
+    async def run(self) -> None:
+        """Start the probes that are due, until cancelled."""
+        async with trio.open_nursery() as nursery:
+            while True:
+                for backend, state in self._states.items():
+                    if self._clock.now() >= state.due_at:
+                        state.due_at = math.inf
+                        nursery.start_soon(self._probe, backend, state)
+                await self._clock.sleep(RETRY_INTERVAL_S)
+
+    async def _probe(self, backend: BackendRow, state: _State) -> None:
+        state.failure = await probe(state.name, backend, self._source, self._clock)
+        state.due_at = self._clock.now() + (RETRY_INTERVAL_S if state.failure else INTERVAL_S)
+
+
+class _State(msgspec.Struct):
+    """`name`: one of its host names. `due_at`: infinite while a probe runs."""
+
+    name: str = ""
+    failure: Failure | None = None
+    due_at: float = -math.inf
 
 
 async def probe(name: str, backend: BackendRow, source: str, clock: Clock) -> Failure | None:

@@ -6,11 +6,14 @@ Caddy gets each certificate on demand, after HAProxy has confirmed that the name
 
 from __future__ import annotations
 
+import fnmatch
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
-from muster.ingress.haproxy import REQUEST_ID, TRAFFIC_SOCKET
+from muster.ingress.accounts import LETS_ENCRYPT, issuer_name
+from muster.ingress.haproxy_config import CHALLENGE_PATH, CLOSE_HEADER, REQUEST_ID, TRAFFIC_SOCKET
+from muster_protocol.programs.fronts import REQUESTS_TIMEOUT_S
 from muster_protocol.programs.ingress import HEALTH_PATH, Settings
 from muster_protocol.types import Address
 
@@ -25,7 +28,22 @@ ENVIRONMENT: Final = {"GOGC": "400"}
 """Caddy allocates a buffer for each request. With its small heap, Go would collect constantly."""
 
 GRACE_PERIOD: Final = "1s"
-"""The time for running requests when the ingress stops. New connections fail meanwhile."""
+"""The time for running requests when the single ingress stops. New connections fail meanwhile."""
+
+ISSUER_SOCKET: Final = "issuer.sock"
+
+OWN_AUTHORITY: Final = "local"
+"""The name of Caddy's own CA, and of the folder with its certificates."""
+
+LONG_LIVED: Final = {"lifetime": "2160h", "sign_with_root": True}
+"""The own CA's certificates would last 12 hours, and its intermediate a week. But fronts get no
+renewal while the cluster has no leader."""
+
+FRONT_RENEWAL_FRACTION: Final = 0.25
+"""With so much of the validity left, a front searches its storage for the issuer's renewal."""
+
+EVERYBODY: Final = ("0.0.0.0/0", "::/0")
+"""Caddy keeps each X-Forwarded-For, so that trusted proxies can change without a reload."""
 
 LOG_ENCODER: Final = {
     "format": "filter",
@@ -38,42 +56,93 @@ REPLAYED_HEADERS: Final = ("Idempotency-Key", "X-Idempotency-Key")
 """Go repeats even a POST with one of these if a reused connection closes without a response."""
 
 
-def configuration(
-    settings: Settings,
-    *,
-    storage: Path,
-    ask_port: int,
-    certificates: Sequence[Path],
-    acme_root: Path | None,
-    modules: Sequence[str],
+class Files(NamedTuple):
+    """`given`: files with a chain and its key."""
+
+    storage: Path
+    given: Sequence[Path]
+    acme_root: Path | None = None
+
+
+def of_single(settings: Settings, files: Files, ask_port: int, modules: Sequence[str]) -> Json:
+    """It orders and serves. `modules`: those of the installed Caddy."""
+    challenges = {
+        "bind_host": settings.listen,
+        "http": {"alternate_port": settings.http_port},
+        "tls-alpn": {"alternate_port": settings.https_port},
+    }
+    automation = {"policies": list(_policies(settings, files, challenges, own={}))}
+    http = _serving(settings, ask_port) | {"grace_period": GRACE_PERIOD}
+    return _whole(files, http, automation | _asking(ask_port, modules))
+
+
+def of_issuer(settings: Settings, files: Files, port: int, modules: Sequence[str]) -> Json:
+    """It only orders. Its own empty server on `port` confirms each name, since nobody but the
+    probes reaches its socket."""
+    challenges = {
+        "bind_host": "127.0.0.1",
+        "http": {"alternate_port": port},
+        "tls-alpn": {"disabled": True},
+    }
+    automation = {"policies": list(_policies(settings, files, challenges, own=LONG_LIVED))}
+    plain = {**_server(settings, port, []), "listen": [f"127.0.0.1:{port}"]}
+    secure = {**plain, "listen": [f"unix/{ISSUER_SOCKET}"], "tls_connection_policies": [{}]}
+    servers = {"http": plain, "https": secure}
+    http = {"http_port": port, "grace_period": GRACE_PERIOD, "servers": servers}
+    return _whole(files, http, automation | _asking(port, modules))
+
+
+def of_front(
+    settings: Settings, files: Files, ask_port: int, modules: Sequence[str], *, closed_port: int
 ) -> Json:
-    """`certificates`: files with a chain and its key. `modules`: those of the installed Caddy."""
-    endpoint = f"http://127.0.0.1:{ask_port}/"
-    on_demand: Json = {"ask": endpoint}
-    if "tls.permission.http" in modules:  # newer releases need this instead
-        on_demand = {"permission": {"module": "http", "endpoint": endpoint}}
-    files = [{"certificate": str(path), "key": str(path)} for path in certificates]
+    """It only serves. Its CA is a closed port, so all certificates come from its storage."""
+    policy = {
+        "on_demand": True,
+        "renewal_window_ratio": FRONT_RENEWAL_FRACTION,
+        "issuers": [{"module": "acme", "ca": f"https://127.0.0.1:{closed_port}"}],
+    }
+    # Newer releases take a certificate for due if it ends within five of these intervals.
+    automation = {"policies": [policy], "renew_interval": "2s"}
+    http = _serving(settings, ask_port, f"{CHALLENGE_PATH}*")
+    http["grace_period"] = f"{REQUESTS_TIMEOUT_S:g}s"
+    return _whole(files, http, automation | _asking(ask_port, modules))
+
+
+def closed_authority(port: int) -> str:
+    """The folder in which a front searches for certificates."""
+    return issuer_name(f"https://127.0.0.1:{port}")
+
+
+def authority_for(name: str, settings: Settings) -> str:
+    """The folder into which Caddy orders the certificate of this name."""
+    is_own = any(fnmatch.fnmatchcase(name, each) for each in _own_patterns(settings))
+    return OWN_AUTHORITY if is_own else issuer_name(settings.acme or LETS_ENCRYPT)
+
+
+def _whole(files: Files, http: Json, automation: Json) -> Json:
+    given = [{"certificate": str(path), "key": str(path)} for path in files.given]
     return {
         "admin": {"disabled": True, "config": {"persist": False}},
         "logging": {"logs": {"default": {"encoder": LOG_ENCODER}}},
-        "storage": {"module": "file_system", "root": str(storage)},
+        "storage": {"module": "file_system", "root": str(files.storage)},
         "apps": {
-            "http": {
-                "http_port": settings.http_port,
-                "https_port": settings.https_port,
-                "grace_period": GRACE_PERIOD,
-                "servers": {"http": _http(settings, ask_port), "https": _https(settings)},
-            },
-            "pki": {"certificate_authorities": {"local": {"install_trust": False}}},
-            "tls": {
-                "certificates": {"load_files": files},
-                "automation": {
-                    "on_demand": on_demand,
-                    "policies": list(_policies(settings, acme_root)),
-                },
-            },
+            "http": http,
+            "pki": {"certificate_authorities": {OWN_AUTHORITY: {"install_trust": False}}},
+            "tls": {"certificates": {"load_files": given}, "automation": automation},
         },
     }
+
+
+def _asking(port: int, modules: Sequence[str]) -> Json:
+    endpoint = f"http://127.0.0.1:{port}/"
+    if "tls.permission.http" in modules:  # newer releases need this instead
+        return {"on_demand": {"permission": {"module": "http", "endpoint": endpoint}}}
+    return {"on_demand": {"ask": endpoint}}
+
+
+def _serving(settings: Settings, ask_port: int, *paths: str) -> Json:
+    servers = {"http": _http(settings, ask_port, *paths), "https": _https(settings)}
+    return {"http_port": settings.http_port, "https_port": settings.https_port, "servers": servers}
 
 
 def _server(settings: Settings, port: int, routes: list[Json]) -> Json:
@@ -86,14 +155,15 @@ def _server(settings: Settings, port: int, routes: list[Json]) -> Json:
     }
 
 
-def _http(settings: Settings, ask_port: int) -> Json:
-    """Redirects to HTTPS. Caddy answers ACME challenges before it applies any route."""
+def _http(settings: Settings, ask_port: int, *more: str) -> Json:
+    """Redirects to HTTPS, except for the health path and `more` paths. Caddy answers its own ACME
+    challenges before it applies any route."""
     port = "" if settings.https_port == 443 else f":{settings.https_port}"
     location = f"https://{{http.request.host}}{port}{{http.request.uri}}"
     redirect = {"handler": "static_response", "status_code": 308}
     to_haproxy = {"handler": "reverse_proxy", "upstreams": [{"dial": f"127.0.0.1:{ask_port}"}]}
     routes: list[Json] = [
-        {"match": [{"path": [HEALTH_PATH]}], "handle": [to_haproxy], "terminal": True},
+        {"match": [{"path": [HEALTH_PATH, *more]}], "handle": [to_haproxy], "terminal": True},
         {"handle": [{**redirect, "headers": {"Location": [location]}}]},
     ]
     return _server(settings, settings.http_port, routes)
@@ -112,29 +182,38 @@ def _proxy(keep_alive: Json) -> Json:
     return {
         "handler": "reverse_proxy",
         "upstreams": [{"dial": f"unix/{TRAFFIC_SOCKET}"}],
-        "headers": {"request": {"set": {REQUEST_ID: ["{http.request.uuid}"]}}},
+        "trusted_proxies": EVERYBODY,
+        "headers": {
+            "request": {"set": {REQUEST_ID: ["{http.request.uuid}"]}},
+            "response": {
+                "require": {"headers": {CLOSE_HEADER: []}},
+                "set": {"Connection": ["close"]},
+                "delete": [CLOSE_HEADER],
+            },
+        },
         "transport": {"protocol": "http", "keep_alive": keep_alive, "compression": False},
     }
 
 
-def _policies(settings: Settings, acme_root: Path | None) -> Iterator[Json]:
-    internal = {"issuers": [{"module": "internal"}], "on_demand": True}
+def _own_patterns(settings: Settings) -> tuple[str, ...]:
+    return (*settings.internal, *(() if settings.acme else PRIVATE_DOMAINS))
+
+
+def _policies(settings: Settings, files: Files, challenges: Json, *, own: Json) -> Iterator[Json]:
+    """`own`: the options of Caddy's own CA."""
+    internal = {"issuers": [{"module": "internal", **own}], "on_demand": True}
     if "*" in settings.internal:
         yield internal
         return
-    if patterns := (*settings.internal, *(() if settings.acme else PRIVATE_DOMAINS)):
+    if patterns := _own_patterns(settings):
         subjects = dict.fromkeys(subject for each in patterns for subject in _subjects(each))
         yield {**internal, "subjects": list(subjects)}
     acme = {
         "module": "acme",
         "ca": settings.acme,
         "email": settings.email,
-        "trusted_roots_pem_files": [str(acme_root)] if acme_root else [],
-        "challenges": {
-            "bind_host": settings.listen,
-            "http": {"alternate_port": settings.http_port},
-            "tls-alpn": {"alternate_port": settings.https_port},
-        },
+        "trusted_roots_pem_files": [str(files.acme_root)] if files.acme_root else [],
+        "challenges": challenges,
     }
     yield {"issuers": [acme], "on_demand": True}
 

@@ -1,157 +1,28 @@
-"""HAProxy holds each request until its route has a backend. It is never reloaded.
-
-It starts with a *slot* for each possible route. A map leads from a host name to its slot, and the
-runtime API changes the map and the slot's servers. The configuration file has no text of users.
-
-**Waiting.** A slot without a server sends to a closed port. HAProxy retries a failed connection
-each second, and chooses the server anew. It retries nothing else, so it never repeats a request
-that a backend may have seen. All servers are declared as backups, because with two active ones,
-HAProxy would use up its retries without any delay.
-
-**Reads and writes** have a backend each. Reads share idle connections, and Caddy repeats one if its
-connection closes without a response. It would do so once for each idle connection, so HAProxy
-counts the attempts, and allows two. The second one and all other requests get a new connection,
-which shows that the backend is still there before the first byte is sent.
-"""
+"""Changes the slots and the map of a running HAProxy (`haproxy_config`), by its runtime API."""
 
 from __future__ import annotations
 
 import collections
 import math
 import socket
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 import msgspec
 import trio
 
-from muster_protocol.control.routes import BackendRow, BackendsResult
+from muster.ingress.haproxy_config import API_SOCKET, CONNECT_TIMEOUT_S, SLOTS
+from muster.ingress.rule_map import RuleMap, network_entries
+from muster_protocol.control.routes import BackendRow, BackendsResult, RouteRow
 from muster_protocol.errors import LocalError
-from muster_protocol.programs.ingress import HEALTH_PATH
-from muster_protocol.programs.routes import HOST_PORTS, ROUTES_MAX
+from muster_protocol.programs.routes import HOST_PORTS
 from muster_protocol.types import Address
 
-# These are relative to the working directory, because the path of a socket has to be short.
-TRAFFIC_SOCKET: Final = "traffic.sock"
-API_SOCKET: Final = "haproxy.sock"
-MAP_FILE: Final = "routes.map"
-
-REQUEST_ID: Final = "X-Muster-Request"
-"""Caddy sets this header, and backends do not get it."""
-
-SLOTS: Final = ROUTES_MAX + 24
 KINDS: Final = {"reads": "pool-max-conn 256 pool-purge-delay 5s", "writes": "pool-max-conn 0"}
 """The two backends of a slot, with the options of their servers."""
 
-CONNECT_TIMEOUT_S: Final = 2
-"""This allows for one lost SYN."""
-
-COMMANDS_PER_LINE: Final = 100
+COMMANDS_PER_LINE: Final = 50
 """A line has to fit into one buffer."""
-
-HEADER_BYTES_MAX: Final = 64 * 1024
-HEADERS_MAX: Final = 256
-"""Each open request takes two buffers of this size. Browsers send far less."""
-
-LOG_FORMAT: Final = "slot=%[var(txn.slot)] status=%ST state=%ts"
-
-CONFIG: Final = """\
-global
-    maxconn {connections}
-    stats socket unix@{api} mode 600 level admin
-    stats timeout 1m
-    tune.bufsize {header_bytes}
-    tune.http.maxhdr {headers}
-
-defaults common
-    mode http
-    timeout client 24h
-    timeout server 24h
-    timeout connect {connect_s}s
-    option http-no-delay
-    option abortonclose
-    option srvtcpka
-    srvtcpka-idle 30s
-    srvtcpka-intvl 10s
-    srvtcpka-cnt 3
-    option allbackups
-    balance leastconn
-    retries {retries}
-    retry-on conn-failure
-    option redispatch 1
-
-# Caddy asks here before it orders a certificate.
-frontend names from common
-    bind fd@{ask}
-    monitor-uri {health_path}
-    http-request return status 200 if {{ url_param(domain),lower,map({map}) -m found }}
-    http-request return status 404
-
-frontend traffic from common
-    bind unix@{traffic} mode 600
-    log fd@{log} format raw daemon
-    log-format "{log_format}"
-    option dontlog-normal
-    option dontlognull
-    # Caddy has checked the request, but leaves UTF-8 in its query.
-    option accept-invalid-http-request
-    stick-table type string len 36 size 100k expire 10m store http_req_cnt
-    http-request set-var(txn.slot) req.fhdr(host),field(1,:),rtrim(.),lower,map({map})
-    acl is_routed var(txn.slot) -m found
-    acl is_stopped var(txn.slot) -m str stopped
-    acl is_read method GET HEAD OPTIONS
-    acl has_body req.hdr(content-length) -m found
-    acl has_body req.hdr(transfer-encoding) -m found
-    http-request return status 404 {plain} "There is no such site.\\n" unless is_routed
-    http-request return status 503 {plain} "This site is stopped.\\n" if is_stopped
-    http-request track-sc0 req.fhdr({request_id})
-    http-request return status 502 if {{ sc_http_req_cnt(0) gt 2 }}
-    http-request del-header {request_id}
-    # Applications believe these headers. In a tunnel for h2c, the client could write any.
-    http-request set-header x-real-ip %[req.hdr(x-forwarded-for)]
-    http-request del-header forwarded
-    http-request del-header ^x(_forwarded.|-forwarded_|_real.ip|-real_ip) -m reg
-    http-request del-header upgrade if {{ req.hdr(upgrade) -i h2c }}
-    use_backend reads%[var(txn.slot)] if is_read !has_body {{ sc_http_req_cnt(0) eq 1 }}
-    use_backend writes%[var(txn.slot)]
-"""
-
-SLOT: Final = """
-backend reads{slot} from common
-    http-request deny deny_status 503 if {{ be_conn gt {share} }}
-    server none 127.0.0.1:{closed} backup
-
-backend writes{slot} from common
-    http-request deny deny_status 503 if {{ be_conn gt {share} }}
-    http-reuse never
-    option http-server-close
-    server none 127.0.0.1:{closed} backup
-"""
-
-
-def configuration(
-    *, wait_s: float, ask_descriptor: int, log_descriptor: int, closed_port: int, connections: int
-) -> str:
-    """The requests that wait for one site cannot take all of the `connections`."""
-    head = CONFIG.format(
-        connections=connections,
-        api=API_SOCKET,
-        traffic=TRAFFIC_SOCKET,
-        map=MAP_FILE,
-        request_id=REQUEST_ID,
-        ask=ask_descriptor,
-        log=log_descriptor,
-        log_format=LOG_FORMAT,
-        header_bytes=HEADER_BYTES_MAX,
-        headers=HEADERS_MAX,
-        health_path=HEALTH_PATH,
-        connect_s=CONNECT_TIMEOUT_S,
-        retries=math.ceil(wait_s),
-        plain="content-type text/plain string",
-    )
-    share = connections // 3
-    slots = (SLOT.format(slot=slot, share=share, closed=closed_port) for slot in range(SLOTS))
-    return head + "".join(slots)
 
 
 def source_for(backend: BackendRow, source: str) -> str:
@@ -178,32 +49,32 @@ class _Server(msgspec.Struct):
 class Slots:
     """The state of HAProxy. Its methods yield the commands that change it."""
 
-    def __init__(self, wait_s: float) -> None:
+    def __init__(self, wait_s: float, *, https_port: int = 443) -> None:
+        self._port = "" if https_port == 443 else f":{https_port}"
         self._quarantine_s = (wait_s + 1) * (CONNECT_TIMEOUT_S + 1)
         """After this time, no request for a removed name waits in its slot any more."""
         self._free = collections.deque((slot, -math.inf) for slot in range(SLOTS))
         """Each with the time at which it was freed, the oldest first."""
         self._slots: dict[str, int] = {}
-        self._map: dict[str, str] = {}
+        self._map = RuleMap()
         self._served: set[int] = set()
         """The slots that have a server."""
         self._servers: dict[tuple[int, Address], _Server] = {}
         self._source = ""
 
     def name_of(self, slot: str) -> str:
-        """The host name that leads to this slot; "" if none does."""
-        return next((name for name, value in self._map.items() if value == slot), "")
+        """The name or path that leads to this slot; "" if none does."""
+        return next((name for name, value in self._slots.items() if str(value) == slot), "")
 
-    def follow(self, table: BackendsResult, now: float) -> Iterator[str]:
-        """Send requests to these backends, and to no others. Errors: LocalError."""
+    def follow(self, table: BackendsResult, now: float, more: Mapping[str, str]) -> Iterator[str]:
+        """Send requests to these backends, and to no others. `more`: further entries of the map.
+        Errors: LocalError."""
         if table.source and self._source not in ("", table.source):  # servers cannot change theirs
             raise LocalError(f"the address of this host has changed to {table.source}")
         self._source = table.source or self._source
-        rows = {row.name: row for row in table.routes}
+        rows = {row.prefix: row for row in table.routes if not row.redirect}
         for name in [name for name in self._slots if name not in rows]:
             self._free.append((self._slots.pop(name), now))
-            del self._map[name]
-            yield f"del map {MAP_FILE} {name}"
         for name in rows:
             has_free = self._free and now - self._free[0][1] >= self._quarantine_s
             if name not in self._slots and has_free:
@@ -214,12 +85,22 @@ class Slots:
             for backend in rows[name].backends
         }
         yield from self._use_only(wanted, now)
-        for name, slot in self._slots.items():
-            value = "stopped" if rows[name].is_stopped else str(slot)
-            if self._map.get(name) != value:
-                yield f"{'set' if name in self._map else 'add'} map {MAP_FILE} {name} {value}"
-                self._map[name] = value
+        lists = tuple(dict.fromkeys(each for row in table.routes for each in row.allowed))
+        entries = dict(self._routes(table.routes))
+        yield from self._map.switch_to({**entries, **network_entries(lists, table.proxies), **more})
         yield from self._close_dead(table.nodes, now)
+
+    def _routes(self, rows: Sequence[RouteRow]) -> Iterator[tuple[str, str]]:
+        names = {row.name for row in rows}
+        for row in rows:
+            # A path that still waits for a slot must not lead to the program above it.
+            value = "stopped" if row.is_stopped else str(self._slots.get(row.prefix, "stopped"))
+            if row.redirect:
+                host, slash, path = row.redirect.partition("/")
+                value = f"https://{host}{self._port if host in names else ''}{slash}{path}"
+            yield f"route:{row.prefix}/", value
+            if row.path:
+                yield f"part:{row.prefix}/", "yes"
 
     def hold(self, now: float) -> Iterator[str]:
         """Let all new requests wait."""

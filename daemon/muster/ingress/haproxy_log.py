@@ -8,7 +8,7 @@ import re
 from collections.abc import Callable
 from typing import Final
 
-from muster.ingress.haproxy import HEADER_BYTES_MAX, HEADERS_MAX
+from muster.ingress.haproxy_config import HEADER_BYTES_MAX, HEADERS_MAX
 
 FLUSH_INTERVAL_S: Final = 10.0
 """Repeats of an error are only counted for so long, so that visitors cannot flood the log."""

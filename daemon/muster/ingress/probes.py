@@ -1,4 +1,4 @@
-"""Checks each name as its clients would: which certificate they get, and whether a backend answers.
+"""Checks which certificate Caddy serves for each name.
 
 Caddy orders and renews certificates during handshakes. So these probes also make sure that this
 happens before a visitor comes.
@@ -10,7 +10,7 @@ import contextlib
 import math
 import shutil
 import ssl
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from pathlib import Path
 from typing import Final
 
@@ -20,11 +20,9 @@ from cryptography import x509
 from msgspec.structs import replace
 
 from muster.base.world import Clock
-from muster.ingress import backend_probe
 from muster.ingress.accounts import prepare_accounts
 from muster.ingress.storage import AUTHORITY, repair_name
 from muster_protocol.backoff import ExponentialBackoff
-from muster_protocol.control.routes import BackendRow, RouteRow
 from muster_protocol.errors import LocalError
 from muster_protocol.programs.ingress import IngressReport, NameReport, Settings
 
@@ -53,28 +51,30 @@ class _LogEntry(msgspec.Struct, frozen=True):
 
 
 class _Name(msgspec.Struct):
-    backends: list[BackendRow] = []
-    unanswered: list[BackendRow] = []
     report: NameReport = NameReport()
     is_probed: bool = False
     stored_ns: int = 0
     """When Caddy last wrote its certificate."""
     failures: int = 0
     handshake_at: float = -math.inf
-    connect_at: float = -math.inf
-    """When the next probes are due; infinite while one runs."""
+    """When the next probe is due; infinite while one runs."""
 
 
 class Probes:
     """The state of all names, for the `IngressReport`."""
 
     def __init__(
-        self, settings: Settings, storage: Path, clock: Clock, files: Iterable[Path] = ()
+        self,
+        settings: Settings,
+        storage: Path,
+        clock: Clock,
+        files: Iterable[Path] = (),
+        *,
+        dial: Callable[[], Awaitable[trio.SocketStream]],
     ) -> None:
         """`files`: the given certificates, each with its chain. Errors: OSError, LocalError."""
         self._chain_expiries = dict(_chain_expiry(path) for path in files)
-        self._source = ""
-        self._address = settings.local_address, settings.https_port
+        self._dial = dial
         self._settings = settings
         self._storage = storage
         self._clock = clock
@@ -85,16 +85,9 @@ class Probes:
         self._context.check_hostname = False
         self._context.verify_mode = ssl.CERT_NONE  # an expired one has to be read, too
 
-    def follow(self, routes: Iterable[RouteRow], source: str = "") -> None:
-        """Probe these names from now on. `source`: the address of this host in the cluster."""
-        self._source = source
-        before = self._names
-        self._names = {}
-        for row in routes:
-            state = self._names[row.name] = before.get(row.name) or _Name()
-            if state.backends != row.backends:
-                state.backends = row.backends
-                state.report = replace(state.report, unreachable="")
+    def follow(self, names: Iterable[str]) -> None:
+        """Probe these names from now on."""
+        self._names = {name: self._names.get(name) or _Name() for name in names}
 
     def read_log(self, line: bytes) -> None:
         """Take the reason for a failed order from a line of Caddy's log."""
@@ -107,18 +100,11 @@ class Probes:
             text = " ".join(entry.error.split())[:length]
             state.report = replace(state.report, error=text)
 
-    @property
-    def unanswered(self) -> set[BackendRow]:
-        """The backends whose hosts have neither accepted nor refused the newest probe."""
-        return {each for state in self._names.values() for each in state.unanswered}
-
-    @property
-    def is_complete(self) -> bool:
-        """Whether all stored certificates are probed. An earlier report would call them missing."""
-        return all(state.is_probed or not state.stored_ns for state in self._names.values())
-
-    def report(self) -> IngressReport:
-        """Errors: OSError."""
+    def report(self) -> IngressReport | None:
+        """None until all stored certificates are probed, since it would call them missing. Errors:
+        OSError."""
+        if any(state.stored_ns and not state.is_probed for state in self._names.values()):
+            return None
         root = self._storage / AUTHORITY / "root.crt"
         names = {name: state.report for name, state in self._names.items()}
         return IngressReport(names=names, root=root.read_text(encoding="ascii"))
@@ -137,9 +123,6 @@ class Probes:
                         nursery.start_soon(self._probe_certificate, name, state)
                     elif is_new and state.handshake_at < math.inf:
                         state.handshake_at = now  # Caddy has loaded it by the next round
-                    if now >= state.connect_at and state.backends:
-                        state.connect_at = math.inf
-                        nursery.start_soon(self._probe_backends, name, state)
                 await self._clock.sleep(POLL_INTERVAL_S)
 
     def _stored(self, names: list[str]) -> dict[str, int]:
@@ -191,34 +174,11 @@ class Probes:
             self._clock.move_on_after(PROBE_TIMEOUT_S),
             contextlib.suppress(OSError, trio.BrokenResourceError),
         ):
-            async with await trio.open_tcp_stream(*self._address) as stream:
+            async with await self._dial() as stream:
                 tls = trio.SSLStream(stream, self._context, server_hostname=name)
                 await tls.do_handshake()
                 return x509.load_der_x509_certificate(tls.getpeercert(binary_form=True))
         return None
-
-    async def _probe_backends(self, name: str, state: _Name) -> None:
-        backends = state.backends
-        failures: list[backend_probe.Failure] = []
-        unanswered: list[BackendRow] = []
-
-        async def probe(backend: BackendRow) -> None:
-            if failure := await backend_probe.probe(name, backend, self._source, self._clock):
-                failures.append(failure)
-                if not (failure.takes_requests or failure.is_refused):
-                    unanswered.append(backend)
-
-        async with trio.open_nursery() as nursery:
-            for backend in backends:
-                nursery.start_soon(probe, backend)
-        state.unanswered = unanswered
-        have_all_failed = len(failures) == len(backends)
-        reasons = (each.reason for each in failures if have_all_failed or each.takes_requests)
-        reason = min(reasons, default="")
-        if backends == state.backends:
-            state.report = replace(state.report, unreachable=reason)
-        interval_s = POLL_INTERVAL_S if reason or unanswered else backend_probe.INTERVAL_S
-        state.connect_at = self._clock.now() + interval_s
 
 
 def latest_first(files: Iterable[Path]) -> list[Path]:

@@ -192,7 +192,8 @@ class IngressDriver(CommandDriver):
 
     def _completed(self, command: ProcessSpec, instance: OrderedInstance) -> ProcessSpec:
         instance.variables[ingress.LISTEN_VARIABLE] = self._settings(instance.run.task).listen
-        return with_variables(ingress_command(command), instance)
+        role = (ingress.ISSUER_ARGUMENT,) if ingress.is_issuer(instance.run.task) else ()
+        return with_variables(ingress_command(command, *role), instance)
 
     async def run(self, instance: OrderedInstance, log: InstanceLog) -> ExitStatus:
         task = instance.run.task

@@ -43,6 +43,9 @@ GRANTS: Final = (f"use:{NAME}",)
 ISSUER_GRANTS: Final = (*GRANTS, f"use:{FRONT}")
 """An allocation keeps its grants, so they also identify an issuer of an earlier version."""
 
+ISSUER_ARGUMENT: Final = "--issuer"
+"""The worker adds it to the command of the issuer."""
+
 CLUSTER_ADDRESS: Final = "cluster"
 """As `Settings.listen` of a front: the address that its host has in the cluster."""
 

@@ -28,7 +28,7 @@ class Handler(BaseHTTPRequestHandler):
             self.wfile.write(b"HTTP/1.1 204 OK\r\nCache-Control : no-cache\r\n\r\n")
             return
         if self.path != "/echo":
-            self.reply(headers=dict(self.headers))
+            self.reply(headers=dict(self.headers), path=self.path)
             return
         self.wfile.write(b"HTTP/1.1 101 OK\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n")
         self.wfile.write(b"Sec-WebSocket-Accept: unchecked\r\n\r\n")

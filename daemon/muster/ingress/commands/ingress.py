@@ -6,22 +6,31 @@ from typing import TYPE_CHECKING, Any
 
 from muster.control.cli.context import Command, Context, Exit
 from muster.control.cli.parser import Misused, Parser, Verbs, seconds
-from muster.scheduler.commands.option_values import names, port_number
+from muster.scheduler.commands.option_values import (
+    names,
+    networks,
+    port_number,
+    redirect,
+    redirects,
+)
 from muster_protocol.errors import UsageError
 
 if TYPE_CHECKING:
     import argparse
 
     from muster_protocol.programs.ingress import Settings
+    from muster_protocol.programs.records import Program
 
 EXAMPLES = """
 muster ingress enable --address 192.0.2.80/24 --email ops@example.org   # Let's Encrypt
 muster ingress enable --address 192.0.2.80/24 --internal '*'            # its own CA
+muster ingress enable --everywhere --email ops@example.org              # on every host
 muster ingress ca > root.pem                                            # for clients to trust
 """
 
 HELP = """
 The ingress is an ordinary program: muster logs, move, stop and rm work with the name `ingress`.
+With --everywhere, it only orders the certificates, and the program `ingress-front` serves.
 By using ACME, you accept the CA's terms. For a guide, see docs/programs/routes.md.
 """
 
@@ -31,9 +40,22 @@ def _arguments(parser: Parser) -> None:
     verbs = Verbs(parser)
     enable = verbs.add("enable", "run the ingress, or change its options")
     verbs.add("ca", "print the root certificate of the ingress's own CA")
+    verbs.add("retry", "with --everywhere: order the missing certificates now")
+    enable.add_argument(
+        "--everywhere",
+        action="store_true",
+        help="serve on each host, behind several DNS records, a load balancer or --address",
+    )
     options: dict[str, tuple[str, str, dict[str, Any]]] = {
         "address": ("A/P", "floating IP to which the host names point", {}),
-        "listen": ("IP", "without a floating IP: listen on this address of the host", {}),
+        "listen": (
+            "IP",
+            (
+                "without a floating IP: listen on this address of the host. With --everywhere, the "
+                "default is all addresses, and `cluster` is the one that a host has in the cluster"
+            ),
+            {},
+        ),
         "on": ("NODE,...", "run only on these hosts", {"type": names, "action": "extend"}),
         "email": ("ADDRESS", "contact address of the ACME account", {}),
         "acme": ("URL", "directory of an ACME server (default: Let's Encrypt)", {}),
@@ -48,6 +70,29 @@ def _arguments(parser: Parser) -> None:
             "serve this certificate, from one or more PEM files, for the names in it",
             {"action": "append"},
         ),
+        "trusted-proxy": (
+            "NET,...",
+            "believe the X-Forwarded-For of these HTTP proxies, such as a CDN",
+            {"type": networks, "action": "extend"},
+        ),
+        "tcp-balancer": (
+            "NET,...",
+            "these load balancers hide their clients' addresses, so no --allow-from admits them",
+            {"type": networks, "action": "extend"},
+        ),
+        "redirect": (
+            "NAME=TARGET",
+            "redirect a host name that belongs to no program",
+            {"type": redirect, "action": "append"},
+        ),
+        "drain": (
+            "T",
+            (
+                "with --everywhere: how long a host fails its health path before it stops "
+                "(default: 10s)"
+            ),
+            {"type": seconds},
+        ),
         "wait": ("T", "how long a request waits for a backend (default: 2m)", {"type": seconds}),
         "http-port": ("PORT", "port for HTTP (default: 80)", {"type": port_number}),
         "https-port": ("PORT", "port for HTTPS (default: 443)", {"type": port_number}),
@@ -57,42 +102,26 @@ def _arguments(parser: Parser) -> None:
     for key, (metavar, text, more) in options.items():
         enable.add_argument(f"--{key}", metavar=metavar, help=text, **more)
     enable.add_argument(
-        "--replace", action="store_true", help="restart the ingress with only these options"
+        "--replace", action="store_true", help="change the ingress to only these options"
     )
 
 
 def _run(args: argparse.Namespace, context: Context) -> int:
-    return _enable(args, context) if args.verb == "enable" else _print_root(context)
+    if args.verb == "enable":
+        from muster.ingress.commands.enabling import enable
+
+        return enable(context, *_declared(args, context), may_replace=args.replace)
+    return _retry(context) if args.verb == "retry" else _print_root(context)
 
 
-def _enable(args: argparse.Namespace, context: Context) -> int:
-    from muster.client.errors import Conflict
-    from muster.scheduler.commands import retries
-    from muster.scheduler.commands.run import await_start
-    from muster_protocol.programs import ingress
+def _declared(
+    args: argparse.Namespace, context: Context
+) -> tuple[dict[str, Program], dict[str, bytes]]:
+    """The programs, and their secret files. Errors: UsageError."""
+    from msgspec.structs import replace
 
-    fields = _declared(args, context)
-    context.require("programs.put")
-    rows = context.client.programs.list().programs
-    before = next((row.program for row in rows if row.name == ingress.NAME), None)
-    if before is not None and not ingress.is_ingress(before.task):
-        reason = "the ingress needs the name `ingress`, which another program has"
-        raise Conflict(reason, "declare that program under another name")
-    changes = retries.put(context, replace=True, dry_run=True, **fields).changes
-    if changes and not args.replace:
-        hint = "muster export ingress shows them; repeat those that you want, and add --replace"
-        raise Conflict("the ingress has other options", hint)
-    result = retries.put(context, replace=True, **fields)
-    code = await_start(context, ingress.NAME, fields["program"].task, number=result.number)
-    if before is None:
-        context.terminal.note("publish a program with --route NAME:PORT, or `route` in a file")
-    return code
-
-
-def _declared(args: argparse.Namespace, context: Context) -> dict[str, Any]:
-    """The parameters of `programs.put`. Errors: UsageError."""
     from muster.ingress.commands import pem_files
-    from muster_protocol.programs import ingress
+    from muster_protocol.programs import fronts, ingress
 
     settings = _settings(args)
     chains = pem_files.served_chains(args.certificate or (), context.terminal.note)
@@ -105,27 +134,58 @@ def _declared(args: argparse.Namespace, context: Context) -> dict[str, Any]:
         acme_root=pem_files.roots(args.acme_root) if args.acme_root else b"",
         on=tuple(args.on or ()),
     )
-    return {"name": ingress.NAME, "program": program, "secrets": secrets}
+    program = replace(
+        program,
+        redirects=redirects(args.redirect or []),
+        trusted_proxies=tuple(args.trusted_proxy or ()),
+        tcp_balancers=tuple(args.tcp_balancer or ()),
+    )
+    return fronts.declarations(program) if args.everywhere else {ingress.NAME: program}, secrets
 
 
 def _settings(args: argparse.Namespace) -> Settings:
     from muster_protocol.programs import ingress
 
-    if bool(args.address) == bool(args.listen):
-        hint = "muster ingress enable --address 192.0.2.80/24"
-        raise Misused("name a floating IP with --address, or a fixed one with --listen", hint)
+    if args.drain is not None and not (args.everywhere and 1 <= args.drain <= 300):
+        raise UsageError("--drain needs --everywhere, and is between 1s and 5m")
     if args.acme_root and not args.acme:
         raise UsageError("--acme-root is for your own ACME server: name that with --acme")
     if args.wait and not 1 <= args.wait <= 3_600:
         raise UsageError("--wait is between 1s and 1h")
     given = {key: getattr(args, key) for key in ("http_port", "https_port", "acme", "email")}
+    given |= {"wait_s": args.wait, "drain_s": args.drain}
     settings = ingress.Settings(
-        listen=args.listen or args.address.partition("/")[0],
+        listen=_listen(args),
         internal=tuple(args.internal or ()),
-        **{key: value for key, value in {**given, "wait_s": args.wait}.items() if value},
+        **{key: value for key, value in given.items() if value},
     )
     ingress.check_settings(settings)
     return settings
+
+
+def _listen(args: argparse.Namespace) -> str:
+    if args.everywhere and not args.listen:
+        return "0.0.0.0"  # noqa: S104 (visitors come to any address; Caddy adds IPv6)
+    if bool(args.address) == bool(args.listen):
+        hint = "muster ingress enable --address 192.0.2.80/24, or --everywhere"
+        raise Misused("name a floating IP with --address, or a fixed one with --listen", hint)
+    return str(args.listen or args.address.partition("/")[0])
+
+
+def _retry(context: Context) -> int:
+    """A new issuer begins with all missing orders, and no visitor notices its restart."""
+    from muster.scheduler.commands.run import await_start
+    from muster_protocol.programs import ingress
+
+    program = context.client.programs.list(ingress.NAME).programs[0].program
+    if program is None or not ingress.is_issuer(program.task):
+        raise UsageError("without --everywhere, each visit of a site retries its order")
+    if not program.is_wanted:
+        raise Misused("the ingress is stopped", "muster start ingress")
+    context.client.programs.restart(ingress.NAME)
+    code = await_start(context, ingress.NAME, program.task, number=program.number)
+    context.terminal.note("it orders the missing certificates now: see muster routes")
+    return code
 
 
 def _print_root(context: Context) -> int:

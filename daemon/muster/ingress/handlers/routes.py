@@ -74,9 +74,7 @@ class RouteHandlers(LeaderHandlers):
 
     async def ingress_report(self, params: ReportParams, caller: Caller) -> DoneResult:
         _require_ingress(caller)
-        key = ingress.REPORT + (
-            f"/{self._node.identity.node_id}" if caller.name == ingress.FRONT else ""
-        )
+        key = ingress.REPORT + (f"/{self._node.me}" if caller.name == ingress.FRONT else "")
         await StoredRecords(self._node).write(key, record_bytes(params.report))
         return DoneResult(message="the report is stored")
 

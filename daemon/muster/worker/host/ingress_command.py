@@ -29,12 +29,12 @@ UNUSED_ADDRESS: Final = "127.255.255.254"
 """A port is taken there only if another server listens on all addresses."""
 
 
-def ingress_command(command: ProcessSpec) -> ProcessSpec:
+def ingress_command(command: ProcessSpec, *arguments: str) -> ProcessSpec:
     """The command of the ingress's task, as this installation runs it."""
     path = f"{command.environment.get('PATH', os.defpath)}:/usr/sbin"
     return replace(
         command,
-        argv=(sys.executable, "-Im", INGRESS),
+        argv=(sys.executable, "-Im", INGRESS, *arguments),
         environment={**command.environment, "PATH": path},
         stop_signal=signal.SIGTERM,  # HAProxy has to outlive Caddy's last requests
         account=replace(command.account, binds_low_ports=True),

@@ -10,7 +10,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from muster.base.world import TrioClock
 from muster.ingress import backend_probe
-from muster.ingress.backend_probe import Failure
+from muster.ingress.backend_probe import BackendProbes, Failure
 from muster.ingress.probes import ORDER_BACKOFF, Probes
 from muster.ingress.storage import AUTHORITY
 from muster_protocol.control.routes import BackendRow, RouteRow
@@ -27,18 +27,15 @@ async def test_no_two_orders_begin_at_the_same_moment(tmp_path, monkeypatch, aut
     began = []
     all_retried = trio.Event()
 
-    async def refuse(*_address):
+    async def refuse():
         began.append(trio.current_time())
         if len(began) == 2 * len(names):
             all_retried.set()
         raise ConnectionRefusedError
 
-    monkeypatch.setattr(trio, "open_tcp_stream", refuse)
     monkeypatch.setattr(trio.to_thread, "run_sync", without_thread)
-    probes = Probes(Settings(listen="127.0.0.1"), tmp_path, TrioClock())
-    probes.follow(
-        RouteRow(name=name, program="p", member="", port=80, backends=[]) for name in names
-    )
+    probes = Probes(Settings(listen="127.0.0.1"), tmp_path, TrioClock(), dial=refuse)
+    probes.follow(names)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(probes.run)
         await all_retried.wait()
@@ -78,15 +75,17 @@ async def test_the_report_has_the_earliest_expiry_and_a_silent_backend(
     monkeypatch.setattr(Probes, "_handshake", handshake)
     monkeypatch.setattr(backend_probe, "probe", probe)
     monkeypatch.setattr(trio.to_thread, "run_sync", without_thread)
-    probes = Probes(Settings(listen="127.0.0.1"), tmp_path, TrioClock(), [file])
+    probes = Probes(Settings(listen="127.0.0.1"), tmp_path, TrioClock(), [file], dial=None)
     good, refused, silent = (BackendRow(node=each, host="", port=80) for each in failures)
     routes = {"a": [good, refused], "b": [refused], "c": [good, silent]}
-    probes.follow(
-        RouteRow(name=name, program="p", member="", port=80, backends=rows)
-        for name, rows in routes.items()
+    probes.follow(routes)
+    backends = BackendProbes(TrioClock())
+    backends.follow(
+        [RouteRow(name=n, program="p", member="", port=80, backends=x) for n, x in routes.items()]
     )
-    with trio.move_on_after(2):
-        await probes.run()
+    for each in (probes, backends):
+        with trio.move_on_after(2):
+            await each.run()
     reports = probes.report().names.values()
-    assert [each.unreachable for each in reports] == ["", "refused", "silent"]
+    assert backends.unreachable() == {"b": "refused", "c": "silent"}
     assert {each.expires for each in reports} == {chain[1].not_valid_after_utc.timestamp()}

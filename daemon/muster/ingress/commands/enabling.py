@@ -1,0 +1,73 @@
+"""Stores the programs of `muster ingress enable`, in an order that keeps the outage short."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from muster.client.errors import Conflict
+from muster.control.cli.context import Context, Exit
+from muster.scheduler.commands import retries
+from muster.scheduler.commands.run import await_start
+from muster.scheduler.commands.verdicts import until_up
+from muster.scheduler.commands.waiting import NotDone, ask_hosts, end_each
+from muster_protocol.control.programs import ProgramRow
+from muster_protocol.programs import fronts, ingress
+from muster_protocol.programs.addresses import check_address
+from muster_protocol.programs.records import Program
+
+
+def enable(
+    context: Context, wanted: Mapping[str, Program], secrets: dict[str, bytes], *, may_replace: bool
+) -> int:
+    """Declare these programs, and remove the other parts of the ingress. Returns the exit code."""
+    context.require("programs.put")
+    rows = {row.name: row for row in context.client.programs.list().programs}
+    programs = {name: row.program for name, row in rows.items() if row.program is not None}
+    own = (ingress.NAME, *fronts.companions(ingress.NAME))
+    before = [name for name in own if name in programs and fronts.is_part(programs[name].task)]
+    others = {name: each for name, each in programs.items() if name not in before}
+    requests: dict[str, dict[str, Any]] = {}
+    for name, program in wanted.items():
+        if name in others:
+            reason = f"the ingress needs the name `{name}`, which another program has"
+            raise Conflict(reason, "declare that program under another name")
+        check_address(name, {**others, name: program}, programs.get(name))
+        files = {} if name == ingress.ADDRESS else secrets
+        requests[name] = {"name": name, "program": program, "secrets": files, "replace": True}
+    plans = [retries.put(context, dry_run=True, takes_address=True, **x) for x in requests.values()]
+    surplus = [name for name in before if name not in wanted]
+    if (surplus or any(plan.changes for plan in plans)) and not may_replace:
+        hint = "muster export ingress shows them; repeat those that you want, and add --replace"
+        raise Conflict("the ingress has other options", hint)
+
+    if surplus and (code := end_each(context, "programs.remove", surplus, "{} is removed".format)):
+        return code
+    numbers = {}
+    for name, fields in requests.items():
+        numbers[name] = retries.put(context, **fields).number
+        if name == ingress.FRONT and before == [ingress.NAME]:
+            _check_fronts(context, rows[ingress.NAME])
+    *first, last = sorted(wanted, key=[ingress.NAME, ingress.FRONT, ingress.ADDRESS].index)
+    for name in first:
+        if context.as_json:  # it prints one result
+            until_up(context, name, number=numbers[name])
+        elif code := await_start(context, name, wanted[name].task, number=numbers[name]):
+            return code
+    code = await_start(context, last, wanted[last].task, number=numbers[last])
+    if code == Exit.OK and not before:
+        context.terminal.note("publish a program with --route NAME:PORT, or `route` in a file")
+    return code
+
+
+def _check_fronts(context: Context, single: ProgramRow) -> None:
+    """The single ingress must not stop if no front could follow it. Its own host refuses a front
+    until then, so only the other hosts can answer that. Errors: NotDone."""
+    try:
+        ask_hosts(context, ingress.FRONT)
+    except NotDone as error:
+        row = context.client.programs.list(ingress.FRONT).programs[0]
+        if len(row.copies) == 1 and any(each.node for each in single.copies):
+            return
+        retries.end(context, "programs.remove", ingress.FRONT)
+        raise NotDone(str(error), "the ingress runs on as it was") from error

@@ -1,0 +1,244 @@
+"""HAProxy holds each request until its route has a backend. It is never reloaded.
+
+It starts with a *slot* for each possible route. The `rule_map` leads to the slots, and the runtime
+API changes that map and the slots' servers. The configuration file has no text of users.
+
+**Waiting.** A slot without a server sends to a closed port. HAProxy retries a failed connection
+each second, and chooses the server anew. It retries nothing else, so it never repeats a request
+that a backend may have seen. All servers are declared as backups, because with two active ones,
+HAProxy would use up its retries without any delay.
+
+**Reads and writes** have a backend each. Reads share idle connections, and Caddy repeats one if its
+connection closes without a response. It would do so once for each idle connection, so HAProxy
+counts the attempts, and allows two. The second one and all other requests get a new connection,
+which shows that the backend is still there before the first byte is sent.
+
+**Allowed networks** are matched against the decoded path in lower case. Backends differ in what
+else they normalize, such as `//`, `/../`, backslashes and `;parameters`. So an ambiguous path has
+to satisfy each list that it could concern. Backends get the path unchanged.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Final
+
+from muster.ingress.rule_map import MAP_FILE
+from muster_protocol.programs.ingress import HEALTH_PATH
+from muster_protocol.programs.routes import ROUTES_MAX
+
+# These are relative to the working directory, because the path of a socket has to be short.
+TRAFFIC_SOCKET: Final = "traffic.sock"
+API_SOCKET: Final = "haproxy.sock"
+
+REQUEST_ID: Final = "X-Muster-Request"
+"""Caddy sets this header, and backends do not get it."""
+
+CLOSE_HEADER: Final = "X-Muster-Close"
+"""In a response, it makes Caddy close the client's connection afterwards."""
+
+SLOTS: Final = ROUTES_MAX + 24
+
+CONNECT_TIMEOUT_S: Final = 2
+"""This allows for one lost SYN."""
+
+PROXIES_MAX: Final = 3
+"""A request may have passed so many trusted proxies."""
+
+HEADER_BYTES_MAX: Final = 64 * 1024
+HEADERS_MAX: Final = 256
+"""Each open request takes two buffers of this size. Browsers send far less."""
+
+LOG_FORMAT: Final = "slot=%[var(txn.slot)] status=%ST state=%ts"
+
+CHALLENGE_PATH: Final = "/.well-known/acme-challenge/"
+FIND: Final = f"map_beg({MAP_FILE})"
+PLAIN: Final = "content-type text/plain string"
+
+CONFIG: Final = """\
+global
+    maxconn {connections}
+    stats socket unix@{api} mode 600 level admin
+    stats timeout 1m
+    tune.bufsize {header_bytes}
+    tune.http.maxhdr {headers}
+
+defaults common
+    mode http
+    timeout client 24h
+    timeout server 24h
+    timeout connect {connect_s}s
+    option http-no-delay
+    option abortonclose
+    option srvtcpka
+    srvtcpka-idle 30s
+    srvtcpka-intvl 10s
+    srvtcpka-cnt 3
+    option allbackups
+    balance leastconn
+    retries {retries}
+    retry-on conn-failure
+    option redispatch 1
+
+# Caddy asks here before it gets a certificate, and passes on what its HTTP port does not redirect.
+frontend names from common
+    bind fd@{ask}
+    http-request set-var(txn.bank) str(bank),{find}
+    http-request set-var(txn.name) url_param(domain),lower
+    http-request set-var(txn.key) var(txn.bank),concat(thumbprint),{find}
+    acl is_health path {health_path}
+    acl is_challenge path_reg ^{challenges}[A-Za-z0-9_-]+$
+    acl has_key var(txn.key) -m found
+    http-request return status 503 if is_health {{ var(txn.bank),concat(drains),{find} -m found }}
+    http-request return status 200 if is_health
+    http-request set-var(txn.reply) path,field(4,/),concat(.,txn.key)
+    http-request return content-type text/plain lf-string %[var(txn.reply)] if is_challenge has_key
+    acl is_known var(txn.bank),concat(name:,txn.name,/),{find} -m found
+    http-request return status 200 if {{ path / }} is_known
+    http-request return status 404
+
+frontend traffic from common
+    bind unix@{traffic} mode 600
+    log fd@{log} format raw daemon
+    log-format "{log_format}"
+    option dontlog-normal
+    option dontlognull
+    # Caddy has checked the request, but leaves UTF-8 in its query.
+    option accept-invalid-http-request
+    stick-table type string len 36 size 100k expire 10m store http_req_cnt
+    http-request set-var(txn.bank) str(bank),{find}
+    http-request set-var(txn.host) req.fhdr(host),field(1,:),rtrim(.),lower
+    http-request set-var(req.path) path
+    http-request set-var(req.key) var(txn.host),concat(,req.path,/)
+    acl is_name req.fhdr(host) -m reg '^[A-Za-z0-9.-]+(:[0-9]*)?$'
+    http-request set-var(txn.slot) var(txn.bank),concat(route:,req.key),{find} if is_name
+    acl is_routed var(txn.slot) -m found
+    acl is_stopped var(txn.slot) -m str stopped
+    acl is_read method GET HEAD OPTIONS
+    acl has_body req.hdr(content-length) -m found
+    acl has_body req.hdr(transfer-encoding) -m found
+    http-request return status 404 {plain} "There is no such site.\\n" unless is_routed
+{client}
+{guards}
+    acl is_redirect var(txn.slot) -m beg https://
+    http-request redirect code 308 location %[var(txn.slot)]%[pathq] if is_redirect
+    http-request return status 503 {plain} "This site is stopped.\\n" if is_stopped
+    http-request track-sc0 req.fhdr({request_id})
+    http-request return status 502 if {{ sc_http_req_cnt(0) gt 2 }}
+    http-request del-header {request_id}
+    http-after-response set-header {close} 1 if {{ var(txn.bank),concat(drains),{find} -m found }}
+    # In a tunnel for h2c, the client could write any header and any path.
+    http-request del-header upgrade if {{ req.hdr(upgrade) -i h2c }}
+    use_backend reads%[var(txn.slot)] if is_read !has_body {{ sc_http_req_cnt(0) eq 1 }}
+    use_backend writes%[var(txn.slot)]
+"""
+
+CLIENT: Final = """
+    # Caddy is the first proxy: it has appended its peer to X-Forwarded-For.
+    http-request set-var(req.peer) str(proxy)
+    acl is_proxy var(req.peer) -m str proxy
+    acl is_open var(req.peer) -m str open
+{hops}
+    # Applications believe these headers.
+    acl is_direct var(req.hops) -m int 1
+    acl trusts var(txn.bank),concat(trusts),{find} -m found
+    http-request del-header x-forwarded- -m beg if is_direct
+    http-request del-header ^(cf.connecting|(true|fastly|x).client).ip -m reg if is_direct trusts
+    http-request del-header ^(forwarded$|x(_forwarded.|-forwarded_|.real.ip)) -m reg
+    http-request set-header x-forwarded-for %[var(req.client)]
+    http-request set-header x-forwarded-host %[req.fhdr(host)]
+    http-request set-header x-forwarded-proto https
+    http-request set-header x-real-ip %[var(req.client)]
+"""
+
+HOP: Final = """
+    http-request set-var(req.hops) int({back}) if is_proxy
+    http-request set-var(req.peer) str(open) if is_proxy
+    acl has{back} "req.fhdr(x-forwarded-for),word(-{back},', '),ipmask(32,128)" -m found
+    http-request set-var(req.peer) str(unknown) if is_open !has{back}
+    http-request set-var(req.text) "req.fhdr(x-forwarded-for),word(-{back},', ')" if is_open
+    http-request set-var(req.client) var(req.text),ipmask(32,128) if is_open
+    http-request set-var(req.hex) var(req.client),hex if is_open
+    http-request set-var(req.bits) var(req.hex),length,concat(:,req.hex) if is_open
+    http-request set-var(req.peer) var(txn.bank),concat(peer:,req.bits),{find} if is_open
+    http-request set-var(req.peer) str(visitor) if is_open
+"""
+"""Reads the address that a trusted proxy has added. If a lookup fails, `set-var` does nothing."""
+
+GUARDS: Final = r"""
+    http-request set-var(req.plain) path,url_dec,lower
+    # Backends that ignore case read these four letters as i, k and s.
+    acl folds var(req.plain) -m reg '\xc4[\xb0\xb1]|\xe2\x84\xaa|\xc5\xbf'
+    http-request set-var(req.plain) 'var(req.plain),regsub(\xc4\xb0|\xc4\xb1,i,g)' if folds
+    http-request set-var(req.plain) 'var(req.plain),regsub(\xe2\x84\xaa,k,g)' if folds
+    http-request set-var(req.plain) 'var(req.plain),regsub(\xc5\xbf,s,g)' if folds
+    http-request set-var(req.at) var(txn.host),concat(,req.plain,/)
+    acl is_decoded var(req.plain) -m beg /
+    acl is_rooted url -m beg /
+    # This path could lead to a parent directory, perhaps after a second decoding.
+    acl climbs var(req.plain) -m reg '[/\\] *\.\.([^a-z0-9]|$)'
+    acl hides var(req.plain) -m reg '%(2[5ef]|5c|u|%|.%)|[\x01-\x1f\xc0\xc1]|[\xe0\xf0]\x80'
+    acl hides path -m sub %00
+    acl is_odd var(req.plain) -m reg '/[/ ]|[. ](/|$)|[\\;#?%]'
+    acl starts_odd var(req.plain) -m reg '^/([/ ]|[^/]*([. ](/|$)|[\\;#?%]))'
+    http-request set-var(req.guard) var(txn.bank),concat(guard:,req.at),{find}
+    http-request set-var(req.guard) var(txn.bank),concat(below:,req.at),{find} if is_odd
+    http-request set-var(req.any) bool(1) if starts_odd or climbs or hides or !is_decoded
+    http-request set-var(req.any) bool(1) if !is_rooted
+    acl is_any var(req.any) -m found
+    http-request set-var(req.guard) var(txn.bank),concat(strict:,txn.host,/),{find} if is_any
+    acl is_guarded var(req.guard) -m found
+    acl is_visitor var(req.peer) -m str visitor
+    acl is_admitted var(txn.bank),concat(admit:,req.guard,:),concat(,req.bits),{find} -m found
+    http-request set-var(req.no) bool(1) if is_guarded !is_visitor or is_guarded !is_admitted
+    acl is_refused var(req.no) -m found
+    http-request return status 403 {plain} "This is not allowed from your network.\n" if is_refused
+    # A program that has only one path must not get requests for its other ones.
+    acl is_part var(txn.bank),concat(part:,req.key),{find} -m found
+    http-request return status 400 {plain} "This path leaves its directory.\n" if climbs is_part
+    # Some frameworks take the path from these headers.
+    acl has_lists var(txn.bank),concat(strict:,txn.host,/),{find} -m found
+    http-request del-header ^x.(original|rewrite).ur[il]$ -m reg if has_lists or is_part
+"""
+
+SLOT: Final = """
+backend reads{slot} from common
+    http-request deny deny_status 503 if {{ be_conn gt {share} }}
+    server none 127.0.0.1:{closed} backup
+
+backend writes{slot} from common
+    http-request deny deny_status 503 if {{ be_conn gt {share} }}
+    http-reuse never
+    option http-server-close
+    server none 127.0.0.1:{closed} backup
+"""
+
+
+def configuration(
+    *, wait_s: float, ask_descriptor: int, log_descriptor: int, closed_port: int, connections: int
+) -> str:
+    """The requests that wait for one site cannot take all of the `connections`."""
+    hops = "".join(HOP.format(find=FIND, back=back) for back in range(1, PROXIES_MAX + 2))
+    head = CONFIG.format(
+        connections=connections,
+        api=API_SOCKET,
+        traffic=TRAFFIC_SOCKET,
+        find=FIND,
+        client=CLIENT.format(find=FIND, hops=hops),
+        guards=GUARDS.format(find=FIND, plain=PLAIN),
+        close=CLOSE_HEADER,
+        challenges=CHALLENGE_PATH,
+        request_id=REQUEST_ID,
+        ask=ask_descriptor,
+        log=log_descriptor,
+        log_format=LOG_FORMAT,
+        header_bytes=HEADER_BYTES_MAX,
+        headers=HEADERS_MAX,
+        health_path=HEALTH_PATH,
+        connect_s=CONNECT_TIMEOUT_S,
+        retries=math.ceil(wait_s),
+        plain=PLAIN,
+    )
+    share = connections // 3
+    slots = (SLOT.format(slot=slot, share=share, closed=closed_port) for slot in range(SLOTS))
+    return head + "".join(slots)
