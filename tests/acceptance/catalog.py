@@ -67,6 +67,12 @@ TESTS: Final = {
     "stacks": Acceptance(
         "--events 6", True, ("iproute2", "debootstrap", "systemd-container", "pebble", "openssl")
     ),
+    "ingress": Acceptance(
+        "--spellings 100 --renewals 0",
+        True,
+        ("iproute2", "debootstrap", "systemd-container", "pebble", "haproxy", "curl", "chromium"),
+        needs_quiet=True,
+    ),
     "site": Acceptance(
         "--files 2000 --only deploy,power,restore,sick+partition,rotate+disk",
         True,

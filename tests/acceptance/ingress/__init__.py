@@ -1,0 +1,1 @@
+"""The ingress on every host: see `__main__`."""
