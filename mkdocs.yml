@@ -101,6 +101,7 @@ nav:
       - Install: docs/operating/install.md
       - Ansible: docs/operating/ansible.md
       - Firewalls: docs/operating/firewalls.md
+      - Three rented servers: docs/operating/rented-servers.md
       - WireGuard: docs/operating/wireguard.md
       - Roles and tokens: docs/operating/roles-and-tokens.md
       - Remote access: docs/operating/remote-access.md

@@ -71,6 +71,11 @@ def unpack(release: str, directory: Path) -> Path:
     sender = directory / "muster" / "programs" / "worker" / "pictures.py"
     if sender.exists():  # otherwise, its worker would replicate volumes with the installed release
         rewrite(sender, '"-Im"', '"-Pm"')
+    ingress = directory / "muster" / "worker" / "host" / "ingress_command.py"
+    if ingress.exists():  # the same for its ingress
+        rewrite(ingress, '"-Im"', '"-Pm"')
+        packages = '"PYTHONPATH": os.environ["PYTHONPATH"]'
+        rewrite(ingress, r'environment, "PATH": path', rf"\g<0>, {packages}")
     return directory
 
 

@@ -157,3 +157,40 @@ def test_a_certificate_that_is_not_renewed_is_a_problem(model, day, error, sever
     report = IngressReport(names={"shop.test": NameReport(expires=90 * DAY_S, error=error)})
     seen = replace(overview(model), ingress=report)
     assert [each.severity for each in problems_of(seen.routes[0], seen, day * DAY_S)] == severities
+
+
+@pytest.mark.parametrize(
+    "change",
+    [{"allow-from": "a.test=0.0.0.0/0"}, {"allow-from": []}, {"redirect": "b.test=a.test"}],
+)
+def test_a_limited_deploy_changes_no_list_and_no_redirect(model, change):
+    ci = replace(ME, rights=rights_of(["deploy:shop"]))
+    box = {"image": "localhost/box:1", "route": "a.test:80", "allow-from": "a.test=10.0.0.0/8"}
+    put(model, "shop", box)
+    with pytest.raises(Refused, match=f"cannot change `{min(change)}`"):
+        put(model, "shop", box | change, caller=ci)
+    assert not put(model, "shop", box | change).restarts
+
+
+@pytest.mark.parametrize(
+    ("key", "text", "reason"),
+    [
+        ("route", "a.test/api/*:80", "includes all paths below"),
+        ("route", "a.test/x;clear map:80", "is no path"),
+        ("route", "a.test/a/../b:80", "is no path"),
+        ("redirect", "a.test=http://b.test", "always leads to HTTPS"),
+        ("redirect", "a.test=b.test/%[src]", "is no path"),
+        ("redirect", "a.test={env.home}", "is no host name"),
+        ("redirect", "a.test/x=b.test", "whole host name"),
+        ("redirect", "shop.test=b.test", "has two routes"),
+        ("redirect", ["a.test=b.test", "b.test=a.test"], "leads back"),
+        ("allow-from", "shpo.test=10.0.0.0/8", "no route of this program"),
+        ("allow-from", "shop.test=10.0.0.1/8", "write 10.0.0.0/8"),
+        ("allow-from", "shop.test=fe80::1%a;b", "is no network"),
+        ("trusted-proxy", "0.0.0.0/0", "all visitors"),
+        ("trusted-proxy", "10.0.0.1", "only the program ingress"),
+    ],
+)
+def test_a_rule_that_cannot_work_is_refused(model, key, text, reason):
+    with pytest.raises(UsageError, match=reason):
+        put(model, "shop", SHOP | {key: text})
