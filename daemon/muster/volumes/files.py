@@ -56,11 +56,15 @@ def walk(
         folder = folders.pop()
         for name, status in _listing(directory + b"/" + folder, skipped):
             if stat.S_ISDIR(status.st_mode):
-                if status.st_dev != top.st_dev:
-                    shown = printable(directory + b"/" + folder + name)
-                    raise UsageError(f"{shown} is another file system: it cannot move along")
+                require_same_device(directory + b"/" + folder + name, status, top)
                 folders.append(folder + name + b"/")
             yield folder + name, status
+
+
+def require_same_device(folder: bytes, status: os.stat_result, top: os.stat_result) -> None:
+    """Errors: UsageError if a folder is on another file system than its volume."""
+    if status.st_dev != top.st_dev:
+        raise UsageError(f"{printable(folder)} is another file system: it cannot move along")
 
 
 def _listing(

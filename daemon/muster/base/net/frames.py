@@ -19,6 +19,9 @@ if TYPE_CHECKING:
 READ_BYTES: Final = 64 * 1024
 """Bytes per read: what a socket buffer usually holds."""
 
+LARGE_READ_BYTES: Final = 4 * READ_BYTES
+"""Bytes per read within a large frame. Each read costs a turn of the event loop."""
+
 AT_ONCE_BYTES_MAX: Final = 256 * 1024
 """The largest frame for `send_nowait`. A socket takes most of it, so the stream keeps only a small
 rest."""
@@ -98,7 +101,8 @@ class FrameStream:
         trio.BrokenResourceError, trio.ClosedResourceError.
         """
         while (payload := self._decoder.next_frame()) is None:
-            data = await self._stream.receive_some(READ_BYTES)
+            is_large = self._decoder.waiting_bytes >= READ_BYTES // 2
+            data = await self._stream.receive_some(LARGE_READ_BYTES if is_large else READ_BYTES)
             if data:
                 self._decoder.receive(data)
             elif self._decoder.is_between_frames:

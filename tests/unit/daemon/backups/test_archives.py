@@ -9,11 +9,14 @@ import subprocess
 import tarfile
 from functools import partial
 from pathlib import Path
+from random import Random
 
 import pytest
 
 from muster.volumes import live
 from muster.volumes.archives.pack import pack
+from muster.volumes.archives.plain_headers import Template
+from muster.volumes.archives.symlinks import symlinks_in
 from muster.volumes.archives.unpack import unpack
 from muster.volumes.archives.volumes import replace_volume
 from muster.volumes.channel import Data, End, File, Gone
@@ -270,3 +273,50 @@ def test_a_sealed_volume_that_is_damaged_is_not_exported(metadata: VolumeMetadat
         metadata.write_seal(Seal(mark=final, digest="other", stamps=stamps, **facts))
     with pytest.raises(LocalError, match="without a time stamp"), snapshot(metadata, final):
         pass
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_the_fast_headers_equal_those_of_tarfile(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    chance = Random(seed)
+    for length in range(75, 125):
+        letters = chance.choice(("ab ", "a\n=", "aaaaaaaä", "a\udcff"))
+        name = "".join(chance.choices(letters, k=length)).encode(errors="surrogateescape")
+        file = tmp_path / os.fsdecode(name)
+        file.write_bytes(chance.randbytes(chance.choice((0, 1, 511, 512, 5000))))
+        if not os.geteuid():
+            os.chown(file, chance.choice((0, 1, 4321)), chance.choice((0, 1)))
+        file.chmod(chance.choice((0o400, 0o644, 0o4755)))
+        os.utime(file, ns=(0, chance.choice((0, -5, 9 * 10**18, chance.randrange(2 * 10**18)))))
+    fast = packed(tmp_path)
+    asked = []
+    monkeypatch.setattr(Template, "headers", lambda *fields: asked.append(fields) or b"")
+    assert packed(tmp_path) == fast
+    assert asked
+
+
+def test_links_are_found_but_not_those_in_an_archive_in_the_volume(
+    wiki: Path, tmp_path: Path
+) -> None:
+    (wiki / "inner.tar").write_bytes(packed(wiki))
+    (wiki / "pages/far").symlink_to("/x" * 200)
+    (tmp_path / "conf").mkdir()
+    declared = ["/srv/conf", *ONE]
+    archive = tmp_path / "all.tar"
+    archive.write_bytes(packed(tmp_path / "conf", wiki, declared=declared))
+    links = {each.path: each.target for each in symlinks_in(archive, declared)}
+    assert links == {b"/1/link": b"pages/home", b"/1/pages/far": b"/x" * 200}
+    os.truncate(archive, archive.stat().st_size // 2)
+    with pytest.raises(LocalError, match="cut short"):
+        symlinks_in(archive, declared)
+
+
+def test_a_link_is_found_behind_a_file_whose_size_is_a_pax_record(tmp_path: Path) -> None:
+    """Files of 8 GiB have such a record."""
+    top = {"name": ".", "type": tarfile.DIRTYPE}
+    large = tarfile.TarInfo("large")
+    large.pax_headers = {"comment": "\n10 size=1", "size": "1000"}
+    link = archive_of({"name": "link", "type": tarfile.SYMTYPE, "linkname": "/x"})
+    (tmp_path / "a.tar").write_bytes(archive_of(top)[:512] + large.tobuf() + b"2" * 1024 + link)
+    assert [each.target for each in symlinks_in(tmp_path / "a.tar", ONE)] == [b"/x"]
