@@ -9,6 +9,7 @@ import re
 import shutil
 import subprocess
 import sys
+import tomllib
 from collections.abc import Callable
 from pathlib import Path
 
@@ -83,6 +84,38 @@ def test_a_cluster_comes_back_on_hosts_with_other_names(
         assert client.call("kv.get", key="colour").entry.value == b"blue"
         assert next(client.stream("shared.read", key="prices")).parts == {"a=b": "two\nlines"}
         assert next(client.stream("shared.read", key="visits")).parts == {"": "7"}
+
+
+def test_a_restore_sets_the_worker_up_and_prints_what_it_lacks(
+    make_cluster: Callable[..., LocalCluster], tmp_path: Path
+) -> None:
+    old = with_workers(make_cluster(1))
+    backups = str(tmp_path / "backups")
+    muster(old, "run", "--name", "app", *TWO, "--data-replicas", "0", "--", "sleep", "600")
+    muster(old, "backup", backups)
+    old.kill_host()
+    (node,) = make_cluster(1, founders=0).nodes
+    blank = re.sub(r"(?m)^(secret_file|data) = .*\n", "", node.config_path.read_text())
+    node.config_path.write_text(blank)
+    restore = ("restore", backups, "--config", str(node.config_path), "--yes")
+    assert "add --worker" in muster(node, *restore, "--allow-data", "/srv", code=2)
+    assert "--only needs" in muster(node, *restore, "--worker", "--only", "app", code=2)
+
+    output = muster(node, *restore, "--worker", "--allow-data", "/srv/app")
+    printed = tomllib.loads("\n".join(re.findall(r"(?m)^  .*", output)))
+    assert printed["worker"]["data"] == ["/srv/app", "/srv/conf"]
+    assert "muster join THIS_HOST --worker --allow-data /srv/app" in output
+    assert "add these data to [worker]" in output
+    assert "add these" not in muster(node, *restore, "--worker", "--allow-data", "/srv/conf")
+    node.start_host()
+    until_members(node, 1)
+    assert "belongs to the first run" in muster(node, *restore, "--worker", code=2)
+    with node.client(IN_TIME_S) as client:
+        wait_for(
+            lambda: not client.admin.volume_hosts("app").hosts[0].why_not,
+            IN_TIME_S,
+            "the worker refuses the program",
+        )
 
 
 def test_an_export_yields_to_a_move_and_a_missing_volume_fails_the_backup(
