@@ -153,6 +153,92 @@ def test_one_path_is_restored_and_no_link_is_followed(make_cluster, tmp_path):
     assert files(node) == saved
 
 
+def retained_for(node: LocalNode, reason: str) -> list[str]:
+    with node.client(IN_TIME_S) as client:
+        rows = client.admin.volume_snapshots("app").snapshots
+    return [row.id for row in rows if reason in row.reasons]
+
+
+def test_a_file_is_copied_out_of_a_manual_snapshot_while_the_program_runs(make_cluster, tmp_path):
+    cluster = make_cluster(2)
+    n1, n2 = with_workers(cluster), cluster.nodes[1]
+    muster(n1, *BTRFS, "--prefer", "n1", *SLEEP)
+    app = fill(n1) / "app"
+    (tmp_path / "private").write_text("of the host")
+    (app / "out").symlink_to(tmp_path)
+    (app / "leak").symlink_to(tmp_path / "private")
+    os.mkfifo(app / "pipe")
+    (app / os.fsdecode(b"\xff\x1b[2J")).touch()
+    (app / "big.gz").write_bytes(saved := os.urandom(700_000))
+    assert "so far" not in muster(n2, "data", "snapshot", "app")
+    (app / "big.gz").unlink()
+    muster(n1, "move", "app", "--to", "n2")
+
+    listing = muster(n1, "data", "ls", "app")
+    assert f"out -> {tmp_path}" in listing
+    assert "\x1b" not in listing
+    (ini,) = json.loads(muster(n1, "data", "ls", "app", "/srv/conf", "--json"))["files"]
+    assert (ini["name"], ini["bytes"]) == ("ini", 100_000)
+    copies = tmp_path / "copies"
+    copies.mkdir()
+    refusals = {
+        "leak": "is a symbolic link",
+        "out/private": "leads through 'out'",
+        "../../../live/data/db": "neither '..'",
+        str(tmp_path / "private"): "is not in the volume",
+        "pipe": "has no contents",
+        "a": "is a directory",
+        "missing": "does not exist",
+    }
+    for path, reason in refusals.items():
+        assert reason in muster(n1, "data", "cp", "app", path, str(copies), code=1)
+    assert "private" not in muster(n1, "data", "ls", "app", "out/")
+    muster(n1, "data", "cp", "app", "big.gz", str(copies))
+    assert "exists already" in muster(n1, "data", "cp", "app", "db", f"{copies}/big.gz", code=8)
+    assert [each.read_bytes() for each in copies.iterdir()] == [saved]
+
+    muster(n1, "stop", "app")
+    assert json.loads(muster(n1, "data", "snapshot", "app", "--json"))["nodes"] == ["n2", "n1"]
+    assert len(retained_for(n1, "manual")) == 2
+
+
+GROUP = """
+[app]
+data = "/srv/app"
+data-engine = "btrfs"
+data-size = "512M"
+data-keep = "24h"
+[[app.members]]
+name = "setup"
+command = ["true", "{setup}"]
+once = true
+[[app.members]]
+name = "web"
+command = ["sh", "-c", "echo schema-{schema} >$MUSTER_DATA/db; exec sleep 600"]
+"""
+
+
+def test_each_new_version_retains_the_files_from_before_it(make_cluster, tmp_path):
+    cluster = make_cluster(2)
+    node = with_workers(cluster)
+    file = tmp_path / "app.toml"
+
+    def deploy(schema: int, setup: int) -> None:
+        file.write_text(GROUP.format(schema=schema, setup=setup))
+        muster(node, "apply", "--yes", str(file))
+
+    deploy(1, setup=1)
+    deploy(2, setup=1)
+    assert "while the group runs on" in muster(node, "logs", "app")
+    muster(node, "move", "app")  # this is no new version
+    deploy(3, setup=2)  # the whole group restarts
+    copies = [
+        muster(node, "data", "cp", "app", "db", "-", "--at", snapshot).split()[0]
+        for snapshot in retained_for(node, "deployment")
+    ]
+    assert copies == ["schema-1", "schema-2"]
+
+
 def test_a_restore_is_refused_during_a_trial(make_cluster):
     node = with_workers(make_cluster(1))
     muster(node, *BTRFS, *SLEEP)
@@ -168,7 +254,7 @@ def test_a_restore_is_refused_during_a_trial(make_cluster):
 
 def test_a_new_verb_alone_shows_the_program_with_that_name(shared_host):
     node = shared_host
-    for verb in ("snapshots", "restore"):
+    for verb in ("snapshots", "restore", "cp"):
         assert f"muster data {verb} NAME" in muster(node, "data", verb, code=5)
         muster(node, "run", "--name", verb, "--data", f"/srv/{verb}", *SLEEP)
         assert f"/srv/{verb}" in muster(node, "data", verb)

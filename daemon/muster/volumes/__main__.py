@@ -12,7 +12,7 @@ from pathlib import Path
 
 import msgspec
 
-from muster.volumes.engines import copy_ahead, look, prepare, receive, send, tend
+from muster.volumes.engines import begin_update, copy_ahead, look, prepare, receive, send, tend
 from muster.volumes.messages import (
     HEARTBEAT_INTERVAL_S,
     MESSAGE_BYTES_MAX,
@@ -46,6 +46,9 @@ def main(kind: str, path: str, descriptor: str = "-1") -> None:
             case "convert" if (order := next_order(0)) and order.processes:
                 threading.Thread(target=_end_with_worker, daemon=True).start()
                 copy_ahead(directory, begin, order.processes, send_report)
+                send_report(Report())
+            case "update" if (order := next_order(0)) and order.processes:
+                begin_update(directory, begin, order.processes)
                 send_report(Report())
             case "tend":
                 tend(directory, begin, send_report)

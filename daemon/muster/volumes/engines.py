@@ -59,6 +59,15 @@ def prepare(directory: Path, begin: Begin, on_report: OnReport = lambda _: None)
             return conversion.convert(former, lambda: ENGINES[begin.engine](metadata, begin))
 
 
+def begin_update(directory: Path, begin: Begin, source: Source) -> None:
+    """Retain a snapshot of a running group, before members of a new version start."""
+    with stored(VolumeMetadata.of(directory, begin), begin) as engine:
+        if not isinstance(engine, BtrfsEngine):
+            raise LocalError("the volume is not converted to btrfs yet")
+        with engine.store.edited() as catalog:
+            engine.store.begin_version(catalog, source, begin.task_digest)
+
+
 def copy_ahead(directory: Path, begin: Begin, source: Source, on_report: OnReport) -> None:
     """Begin the conversion of a running program's volume, or cancel it if the engine stays."""
     metadata = VolumeMetadata.of(directory, begin)

@@ -9,6 +9,7 @@ held up by a large one. The worker starts it as
     python -m muster.volumes look DIRECTORY                 report what this host has
     python -m muster.volumes tend DIRECTORY                 while the program runs in an image
     python -m muster.volumes convert DIRECTORY              copy the bulk for another engine
+    python -m muster.volumes update DIRECTORY               before a group replaces members
 
 Its standard input is a socket, which keeps messages apart. Over that, the worker sends one `Begin`,
 then one `TakeSnapshot` for each snapshot to `send`. The process sends a `Report` after each step.
@@ -74,6 +75,8 @@ class Begin(msgspec.Struct, frozen=True, omit_defaults=True):
     rules: DataRules = DataRules()
     """For the size of an image, and the snapshots that it retains."""
     container_mounts: tuple[dict[str, str], ...] = ()
+    task_digest: str = ""
+    """Identifies the version of the program that is about to start. Older workers send none."""
 
     @property
     def sent_mark(self) -> VolumeVersion:

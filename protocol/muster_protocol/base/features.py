@@ -79,6 +79,7 @@ SIDE_MEMBERS = Feature("a side member fails without its group, from the group's 
 LOCAL_IMAGES = Feature("a rollback to the earlier build of a local image", 7, 7)
 DAMAGED_FILES = Feature("damaged files of artifacts are a problem in the status", 7, 7)
 HELD_LISTS = Feature("the ingress and DNS keep their last answers without a leader", 7, 7)
+SNAPSHOT_FILES = Feature("`muster data snapshot`, `ls` and `cp`", 7, 7)
 KEEPERS = Feature("keepers, `muster failover pause`, and a time in `cluster.failover`", 7, 7)
 
 STOP_REQUESTS = Feature("asking the leader whether a node may stop", peer_version=1)

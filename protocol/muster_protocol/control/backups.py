@@ -1,5 +1,5 @@
 """The control methods behind `muster backup`, `muster restore`, and `muster data export`,
-`import`, `snapshots` and `restore`. See `methods`."""
+`import`, `restore` and the verbs for snapshots. See `methods`."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ import msgspec
 from muster_protocol.control.bases import (
     ADMIN,
     DEPLOY_ALL,
+    DEPLOY_NAME,
     VIEW_NAME,
     DoneResult,
     Method,
@@ -123,10 +124,48 @@ class SnapshotRestoreItem(Result, frozen=True, kw_only=True):
 
 
 class SnapshotRow(Result, frozen=True, kw_only=True):
-    """A retained snapshot. `wall`: when it was taken."""
+    """A retained snapshot. `wall`: when it was taken. `reasons`: any of "hourly", "manual" and
+    "deployment"."""
 
     id: str
     wall: float
+    reasons: list[str] = []
+
+
+class SnapshotRetainedResult(Result, frozen=True, kw_only=True):
+    """The snapshot that was just retained, and the hosts that have done so. The replicas of a
+    running program get it with their next snapshot."""
+
+    schema: str = "muster.data-snapshot/1"
+    name: str
+    nodes: list[str]
+    snapshot: SnapshotRow
+
+
+class SnapshotPathParams(Params, frozen=True, kw_only=True):
+    """`snapshot`: its id. `path`: absolute, or relative to the volume's first directory."""
+
+    name: str
+    snapshot: Annotated[str, msgspec.Meta(max_length=64)]
+    path: Annotated[str, msgspec.Meta(max_length=4096)]
+
+
+class SnapshotFileRow(Result, frozen=True, kw_only=True):
+    """An entry of a directory. `mode`: its type and permissions, such as "drwxr-x---". `wall`: when
+    it was modified. `target`: of a symbolic link."""
+
+    name: str
+    mode: str
+    bytes: int
+    wall: float
+    target: str = ""
+
+
+class SnapshotFilesItem(Result, frozen=True, kw_only=True):
+    """The next entries of a directory, which is complete only after an item with `is_last`."""
+
+    files: list[SnapshotFileRow] = []
+    is_last: bool = False
 
 
 class SnapshotsResult(Result, frozen=True, kw_only=True):
@@ -240,8 +279,33 @@ BACKUP_METHODS: Final[Mapping[str, Method]] = {
         VIEW_NAME,
         ProgramParams,
         SnapshotsResult,
-        "List the snapshots of a program's volume that `--data-keep` has retained.",
+        "List the retained snapshots of a program's volume.",
         typed="volume_snapshots",
+    ),
+    "volumes.retain": Method(
+        "command",
+        DEPLOY_NAME,
+        ProgramParams,
+        SnapshotRetainedResult,
+        "Retain a snapshot of a program's btrfs volume as it is now.",
+        typed="retain_snapshot",
+    ),
+    "volumes.files": Method(
+        "items",
+        DEPLOY_ALL,
+        SnapshotPathParams,
+        SnapshotFilesItem,
+        "Iterate over the entries of a directory in a retained snapshot. No link is followed.",
+        typed="snapshot_files",
+    ),
+    "volumes.read": Method(
+        "items",
+        DEPLOY_ALL,
+        SnapshotPathParams,
+        StreamItem,
+        "Iterate over the parts of a regular file in a retained snapshot. It is complete only "
+        "after an item with `is_last`. No link is followed.",
+        typed="read_snapshot_file",
     ),
     "volumes.restore": Method(
         "items",

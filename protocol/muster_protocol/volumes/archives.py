@@ -8,8 +8,13 @@ The daemons pass the frames on. After an `ArchiveWanted`, the host answers:
     import   `Began`. It then gets each `Piece` and `Finished`, and answers `Finished`
     probe    `Capacity`
 
-For the retained snapshots of a btrfs volume, it answers `snapshots` with `Retained`, and `restore`
-with `Restored`.
+For the retained snapshots of a btrfs volume, it answers:
+
+    snapshots   `Retained`
+    retain      `Retained`, with only the new snapshot
+    restore     `Restored`
+    list        a `Listed` for each part of the directory, `Finished`
+    read        a `Piece` for each part of the file, `Finished`
 
 `Failed` may come in place of each answer. An empty `Piece` shows that the host is still at work.
 A stream that ends without `Finished` has failed, and an import then changes nothing.
@@ -54,7 +59,7 @@ class ArchiveWanted(msgspec.Struct, frozen=True, array_like=True, tag="archive")
     """The first message. `version`, `task`: of the program. `at_least`: an export fails if the
     host has only older data."""
 
-    kind: Literal["export", "import", "probe", "snapshots", "restore"]
+    kind: Literal["export", "import", "probe", "snapshots", "restore", "retain", "list", "read"]
     name: ProgramName
     version: UInt
     task: Task
@@ -62,7 +67,7 @@ class ArchiveWanted(msgspec.Struct, frozen=True, array_like=True, tag="archive")
     rules: DataRules | None = None
     snapshot: str = ""
     path: str = ""
-    """Both are for a restore, as in `SnapshotRestoreParams`."""
+    """The id of the snapshot, and the path in it, to restore, list or read."""
 
 
 class StoreWanted(msgspec.Struct, frozen=True, array_like=True, tag="store"):
@@ -101,9 +106,26 @@ class Capacity(msgspec.Struct, frozen=True, array_like=True, tag="capacity"):
 
 
 class Retained(msgspec.Struct, frozen=True, array_like=True, tag="retained"):
-    """The time of each retained snapshot, by its id."""
+    """The time of each retained snapshot and the reasons for it, by its id."""
 
     walls: dict[str, Wall]
+    reasons: dict[str, list[str]] = {}
+
+
+class ListedFile(msgspec.Struct, frozen=True, array_like=True):
+    """An entry of a directory. `wall`: when it was modified. `target`: of a symbolic link."""
+
+    name: str
+    mode: str
+    bytes: UInt
+    wall: float
+    target: str
+
+
+class Listed(msgspec.Struct, frozen=True, array_like=True, tag="listed"):
+    """The next entries of a directory."""
+
+    files: list[ListedFile]
 
 
 class Restored(msgspec.Struct, frozen=True, array_like=True, tag="restored"):
@@ -112,7 +134,7 @@ class Restored(msgspec.Struct, frozen=True, array_like=True, tag="restored"):
     aside: str
 
 
-Message = Began | Piece | Finished | Failed | Capacity | Retained | Restored
+Message = Began | Piece | Finished | Failed | Capacity | Retained | Restored | Listed
 
 WANTED: Final[Decoder[ArchiveWanted | StoreWanted]] = Decoder(ArchiveWanted | StoreWanted)
 ARCHIVES_WANTED: Final[Decoder[ArchiveWanted]] = Decoder(ArchiveWanted)

@@ -1,26 +1,28 @@
-"""Control methods that list the retained snapshots of a volume, and restore one of them.
+"""Control methods that retain, list, read and restore the snapshots of a volume.
 
-Retained snapshots travel to every replica, so both need only the host with the newest data.
+Retained snapshots travel to every replica, so readers need only the host with the newest data.
 """
 
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator
-from typing import Final
+from typing import Final, Literal
 
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from muster.backups.handlers.volumes import sources_of
 from muster.backups.link import transfer
 from muster.control.requests import Caller
 from muster.scheduler.handlers.leader import POLL_INTERVAL_S, LeaderHandlers
 from muster.scheduler.handlers.volume_status import allocation_of, require_volume
-from muster.store.handlers.stored_records import StoredRecords
+from muster.store.handlers.stored_records import StoredRecords, until_cluster_version
+from muster_protocol.base import features
 from muster_protocol.control import backups as b
 from muster_protocol.control.programs import ProgramParams
 from muster_protocol.errors import Refused
 from muster_protocol.programs.records import DECODERS, PROGRAMS, Program, record_bytes
-from muster_protocol.scheduler.overview import DataView, Overview
+from muster_protocol.scheduler.export_source import Sources
+from muster_protocol.scheduler.overview import DataView, Overview, is_gated
 from muster_protocol.types import NodeId
 from muster_protocol.volumes import archives as a
 
@@ -29,24 +31,91 @@ REPORT_TIMEOUT_S: Final = 10.0
 
 
 class SnapshotHandlers(LeaderHandlers):
-    """Answers `muster data snapshots` and `muster data restore`, on one node."""
+    """Answers the requests about retained snapshots, on one node."""
 
     async def volumes_snapshots(self, params: ProgramParams, _caller: Caller) -> b.SnapshotsResult:
         name = params.name
         overview = await self._inspected(name)
         program = overview.programs[name]
-        allocation = allocation_of(overview, name)
-        node = NodeId(allocation.node)
-        if not allocation.session:
-            node = sources_of(overview, name, self._node.names(), stale=True).nodes[0]
         request = a.ArchiveWanted("snapshots", name, program.version, program.task)
+        host, rows = await self._retained(self._holders(overview, name).nodes[0], request)
+        return b.SnapshotsResult(name=name, node=host, snapshots=rows)
+
+    async def volumes_retain(
+        self, params: ProgramParams, caller: Caller
+    ) -> b.SnapshotRetainedResult:
+        await until_cluster_version(self._node, features.SNAPSHOT_FILES)
+        name = params.name
+        overview = await self._inspected(name)
+        if is_gated(overview, name):
+            reason = f"a new version of {name} is on trial, and a rollback would discard its data"
+            raise Refused("conflict", f"{reason}: wait for its verdict")
+        program = overview.programs[name]
+        holders = self._holders(overview, name, stale=False)
+        self._audit.command(caller, "data snapshot", {"program": name})
+        request = a.ArchiveWanted("retain", name, program.version, program.task, holders.mark)
+        # A stopped program replicates nothing, and may start on any of these hosts.
+        replies = [await self._retained(node, request) for node in holders.nodes]
+        _, (row,) = replies[0]
+        return b.SnapshotRetainedResult(
+            name=name, nodes=[host for host, _ in replies], snapshot=row
+        )
+
+    async def volumes_files(
+        self, params: b.SnapshotPathParams, caller: Caller
+    ) -> AsyncGenerator[b.SnapshotFilesItem]:
+        node, request = await self._path_request("list", params)
+        self._audit.command(caller, "data ls", _audited(params))
+        async with transfer(self._node, node, request) as host:
+            while not isinstance(reply := await host.receive(), a.Finished):
+                files = reply.files if isinstance(reply, a.Listed) else []
+                yield b.SnapshotFilesItem(
+                    files=[b.SnapshotFileRow(**asdict(each)) for each in files]
+                )
+        yield b.SnapshotFilesItem(is_last=True)
+
+    async def volumes_read(
+        self, params: b.SnapshotPathParams, caller: Caller
+    ) -> AsyncGenerator[b.StreamItem]:
+        node, request = await self._path_request("read", params)
+        self._audit.command(caller, "data cp", _audited(params))
+        async with transfer(self._node, node, request) as host:
+            while not isinstance(reply := await host.receive(), a.Finished):
+                if isinstance(reply, a.Piece):
+                    yield b.StreamItem(data=reply.data)
+        yield b.StreamItem(is_last=True)
+
+    async def _path_request(
+        self, kind: Literal["list", "read"], params: b.SnapshotPathParams
+    ) -> tuple[NodeId, a.ArchiveWanted]:
+        """The host to ask, and the request for it. Errors: Refused."""
+        await until_cluster_version(self._node, features.SNAPSHOT_FILES)
+        overview = await self._inspected(params.name)
+        program = overview.programs[params.name]
+        request = a.ArchiveWanted(kind, params.name, program.version, program.task)
+        request = replace(request, snapshot=params.snapshot, path=params.path)
+        return self._holders(overview, params.name).nodes[0], request
+
+    def _holders(self, overview: Overview, name: str, *, stale: bool = True) -> Sources:
+        """The host of a running program, or else those with its newest data. Errors: Refused."""
+        allocation = allocation_of(overview, name)
+        if allocation.session:
+            return Sources((NodeId(allocation.node),))
+        return sources_of(overview, name, self._node.names(), stale=stale)
+
+    async def _retained(
+        self, node: NodeId, request: a.ArchiveWanted
+    ) -> tuple[str, list[b.SnapshotRow]]:
+        """The name of a host, and the snapshots in its reply, the oldest first. Errors: Refused."""
         async with transfer(self._node, node, request) as host:
             reply = await host.receive()
             while not isinstance(reply, a.Retained):
                 reply = await host.receive()
-        rows = [b.SnapshotRow(id=id_, wall=wall) for id_, wall in reply.walls.items()]
-        rows.sort(key=lambda row: row.wall)
-        return b.SnapshotsResult(name=name, node=host.host, snapshots=rows)
+        rows = [
+            b.SnapshotRow(id=id_, wall=wall, reasons=reply.reasons.get(id_, ["hourly"]))
+            for id_, wall in reply.walls.items()
+        ]
+        return host.host, sorted(rows, key=lambda row: row.wall)
 
     async def volumes_restore(
         self, params: b.SnapshotRestoreParams, caller: Caller
@@ -56,8 +125,7 @@ class SnapshotHandlers(LeaderHandlers):
         _check_restorable(overview, name)
         program = overview.programs[name]
         newest = sources_of(overview, name, self._node.names(), stale=False)
-        fields = {"program": name, "snapshot": params.snapshot, "path": params.path}
-        self._audit.command(caller, "data restore", fields)
+        self._audit.command(caller, "data restore", _audited(params))
         request = a.ArchiveWanted("restore", name, program.version, program.task, newest.mark)
         request = replace(request, snapshot=params.snapshot, path=params.path)
         async with transfer(self._node, newest.nodes[0], request) as host:
@@ -71,7 +139,7 @@ class SnapshotHandlers(LeaderHandlers):
         """The leader's view, with what each host has. Errors: Refused without a btrfs volume."""
         overview = await self._overview()
         if overview.programs[require_volume(overview, name)].task.data_engine != "btrfs":
-            reason = f"{name} retains no snapshots: that needs --data-engine btrfs and --data-keep"
+            reason = f"{name} retains no snapshots: that needs --data-engine btrfs"
             raise Refused("conflict", reason)
         return overview if allocation_of(overview, name).session else await self._explained(name)
 
@@ -96,6 +164,10 @@ class SnapshotHandlers(LeaderHandlers):
                 return
         reason = f"{name} was started or changed meanwhile, so it may lack the restored files"
         raise Refused("conflict", f"{reason}: stop it, and repeat the restore")
+
+
+def _audited(params: b.SnapshotPathParams | b.SnapshotRestoreParams) -> dict[str, str]:
+    return {"program": params.name, "snapshot": params.snapshot, "path": params.path}
 
 
 def _check_restorable(overview: Overview, name: str) -> None:

@@ -19,7 +19,9 @@ if TYPE_CHECKING:
     from muster_protocol.control.alerts import AlertsResult, AlertsTestResult
     from muster_protocol.control.backups import (
         OriginResult,
+        SnapshotFilesItem,
         SnapshotRestoreItem,
+        SnapshotRetainedResult,
         SnapshotsResult,
         StreamItem,
         VolumeHostsResult,
@@ -255,8 +257,23 @@ class AsyncRequests:
         return await self._client.call("volumes.hosts", name=name)
 
     async def volume_snapshots(self, name: str) -> SnapshotsResult:
-        """List the snapshots of a program's volume that `--data-keep` has retained."""
+        """List the retained snapshots of a program's volume."""
         return await self._client.call("volumes.snapshots", name=name)
+
+    async def retain_snapshot(self, name: str) -> SnapshotRetainedResult:
+        """Retain a snapshot of a program's btrfs volume as it is now."""
+        return await self._client.call("volumes.retain", name=name)
+
+    def snapshot_files(
+        self, name: str, snapshot: str, path: str
+    ) -> AsyncIterator[SnapshotFilesItem]:
+        """Iterate over the entries of a directory in a retained snapshot. No link is followed."""
+        return self._client._items("volumes.files", name=name, snapshot=snapshot, path=path)
+
+    def read_snapshot_file(self, name: str, snapshot: str, path: str) -> AsyncIterator[StreamItem]:
+        """Iterate over the parts of a regular file in a retained snapshot. It is complete only
+        after an item with `is_last`. No link is followed."""
+        return self._client._items("volumes.read", name=name, snapshot=snapshot, path=path)
 
     def restore_volume(
         self, name: str, snapshot: str, *, path: str = ""

@@ -67,6 +67,9 @@ class Requests:
         self.volumes_snapshots = call(
             "volumes.snapshots", programs.ProgramParams, backups.SnapshotsResult
         )
+        self.volumes_retain = call(
+            "volumes.retain", programs.ProgramParams, backups.SnapshotRetainedResult
+        )
         self.volumes_piece = call("volumes.piece", backups.PieceParams, DoneResult)
 
         self.events = stream("events", methods.EventsParams, methods.EventItem)
@@ -86,6 +89,10 @@ class Requests:
         self.volumes_restore = stream(
             "volumes.restore", backups.SnapshotRestoreParams, backups.SnapshotRestoreItem
         )
+        self.volumes_files = stream(
+            "volumes.files", backups.SnapshotPathParams, backups.SnapshotFilesItem
+        )
+        self.volumes_read = stream("volumes.read", backups.SnapshotPathParams, backups.StreamItem)
         self.volumes_import = stream("volumes.import", backups.ImportParams, backups.StreamItem)
 
     def with_timeout(self, timeout_s: float) -> Requests:

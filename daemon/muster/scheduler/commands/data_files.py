@@ -1,4 +1,4 @@
-"""The arguments of `muster data export`, `import`, `snapshots` and `restore`."""
+"""The arguments of `muster data export`, `import`, and the verbs for snapshots."""
 
 from __future__ import annotations
 
@@ -28,17 +28,31 @@ def add_verbs(verbs: Verbs) -> None:
     bring.add_argument(
         "--to", metavar="NODE", help="the host (default: this one, if it can run the program)"
     )
-    snapshots = verbs.add("snapshots", "list the snapshots that --data-keep has retained")
+    _add_snapshot_verbs(verbs)
+
+
+def _add_snapshot_verbs(verbs: Verbs) -> None:
+    snapshot = verbs.add("snapshot", "retain a snapshot of a btrfs volume now")
+    snapshots = verbs.add("snapshots", "list the retained snapshots")
+    ls = verbs.add("ls", "list a directory of a retained snapshot")
+    cp = verbs.add("cp", "copy a file out of a retained snapshot, also while the program runs")
     restore = verbs.add("restore", "restore a stopped program's files from a retained snapshot")
-    for verb in (snapshots, restore):
+    for verb in (snapshot, snapshots, ls, cp, restore):
         # Without a name, the verb is the name: earlier releases show a program that is so called.
         verb.add_argument("name", metavar="NAME", nargs="?", help="a program")
-    restore.add_argument(
-        "--at",
-        metavar="TIME",
-        help="required: take the newest snapshot up to this local time or age, such as "
-        "'2026-11-29 03:00' or 2h; or the snapshot whose id begins so; or latest",
+    at = (
+        "take the newest snapshot up to this local time or age, such as "
+        "'2026-11-29 03:00' or 2h; or the snapshot whose id begins so; or latest"
     )
+    for verb in (ls, cp):
+        verb.add_argument(
+            "path", metavar="PATH", nargs="?", help="absolute, or relative to the first --data"
+        )
+        verb.add_argument("--at", metavar="TIME", help=f"{at} (the default)")
+    cp.add_argument(
+        "file", metavar="FILE", nargs="?", help="a new file, a directory, or - for standard output"
+    )
+    restore.add_argument("--at", metavar="TIME", help=f"required: {at}")
     restore.add_argument(
         "--path",
         metavar="PATH",
@@ -50,13 +64,17 @@ def add_verbs(verbs: Verbs) -> None:
 
 def run(args: argparse.Namespace, context: Context) -> int:
     """Carry out one of these verbs."""
-    from muster.scheduler.commands.data_snapshots import run_restore, run_snapshots
+    from muster.scheduler.commands.data_snapshots import run_restore, run_snapshot, run_snapshots
     from muster.scheduler.commands.data_transfer import run_export, run_import
+    from muster.scheduler.commands.snapshot_files import run_cp, run_ls
 
     actions = {
         "export": run_export,
         "import": run_import,
         "snapshots": run_snapshots,
+        "snapshot": run_snapshot,
+        "ls": run_ls,
+        "cp": run_cp,
         "restore": run_restore,
     }
     return actions[args.verb](args, context)

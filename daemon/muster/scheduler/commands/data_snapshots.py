@@ -1,4 +1,4 @@
-"""`muster data snapshots` and `muster data restore`: the retained snapshots of a volume."""
+"""`muster data snapshot`, `snapshots` and `restore`: the retained snapshots of a volume."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from typing import Final
 
 import msgspec
 
-from muster.client.errors import NotFound
+from muster.client.errors import NotFound, RequestError
 from muster.control.cli import render
 from muster.control.cli.context import Context, Exit
 from muster.control.cli.failover import Interrupted
 from muster.control.cli.parser import Misused
 from muster.health.commands.moments import moment
 from muster.scheduler.commands.data_transfer import REPLY_TIMEOUT_S
-from muster_protocol.control.backups import SnapshotRow, SnapshotsResult
+from muster_protocol.control.backups import SYNC_S, SnapshotRow, SnapshotsResult
 from muster_protocol.errors import MusterError, UsageError
 from muster_protocol.units import rounded_duration
 
@@ -38,6 +38,22 @@ class DataRestoreResult(msgspec.Struct, frozen=True, kw_only=True):
     asides: dict[str, str] = {}
 
 
+def run_snapshot(args: argparse.Namespace, context: Context) -> int:
+    """Carry out `muster data snapshot`. Returns the exit code."""
+    name = args.name
+    timeout_s = args.timeout or SYNC_S
+    result = context.requests.with_timeout(timeout_s).volumes_retain(name=name)
+    programs = [row.program for row in context.client.programs.list(name).programs]
+    if len(result.nodes) == 1 and any(each and each.data and each.data.copies for each in programs):
+        try:
+            context.client.programs.sync_volume(name, within_s=timeout_s)
+        except RequestError as error:
+            context.terminal.note(f"so far, only {result.nodes[0]} has this snapshot: {error}")
+    line = f"the present files of {name} are retained as {result.snapshot.id}"
+    context.show(result, lambda _: [render.Styled(line, "good")])
+    return Exit.OK
+
+
 def run_snapshots(args: argparse.Namespace, context: Context) -> int:
     """Carry out `muster data snapshots`. Returns the exit code."""
     context.show(
@@ -52,10 +68,15 @@ def _view(result: SnapshotsResult) -> list[render.Block]:
         return [f"{result.name} has no retained snapshots: {hint}"]
     now = time.time()
     rows = [
-        (render.local_time(each.wall), rounded_duration(now - each.wall), each.id)
+        (
+            render.local_time(each.wall),
+            rounded_duration(now - each.wall),
+            each.id,
+            ", ".join(each.reasons),
+        )
         for each in result.snapshots
     ]
-    return [render.Table(("TIME", "AGE", "ID"), rows)]
+    return [render.Table(("TIME", "AGE", "ID", "REASON"), rows)]
 
 
 def run_restore(args: argparse.Namespace, context: Context) -> int:

@@ -62,7 +62,7 @@ class ExportResult(msgspec.Struct, frozen=True, kw_only=True):
 
 
 @contextlib.contextmanager
-def _progress(context: Context, name: str) -> Iterator[Callable[[str], None]]:
+def progress(context: Context, name: str) -> Iterator[Callable[[str], None]]:
     """Yield a function that shows how far a transfer is."""
     reporter = Reporter(context)
 
@@ -145,7 +145,7 @@ def _export_once(
     size = 0
     node = ""
     wall = 0.0
-    with writing(file) as output, contextlib.closing(items), _progress(context, name) as show:
+    with writing(file) as output, contextlib.closing(items), progress(context, name) as show:
         for item in items:
             if item.is_last:
                 break
@@ -206,7 +206,7 @@ def send_archive(context: Context, name: str, node: str, parts: Iterable[bytes])
     """Replace the volume on this host. If `parts` raises an error, or the archive is incomplete,
     the volume stays as it was. Errors: MusterError, and those of `parts`."""
     items = context.requests.with_timeout(REPLY_TIMEOUT_S).volumes_import(name=name, node=node)
-    with contextlib.closing(items), _progress(context, name) as show:
+    with contextlib.closing(items), progress(context, name) as show:
         if (opened := next(items, None)) is None:
             raise Interrupted(ENDED)
         offset = 0

@@ -22,7 +22,10 @@ muster data verify wiki            # compare its replicas with it now, and repai
 muster data use wiki n2            # start it with the replica on n2, whatever others have
 muster data export wiki wiki.tar   # its volume as a tar archive, on any host, also while it runs
 muster data import wiki wiki.tar   # after muster stop wiki: it starts with this volume
-muster data snapshots wiki         # the snapshots that --data-keep has retained
+muster data snapshot wiki          # retain its files as they are now, before a risky change
+muster data snapshots wiki         # the retained snapshots, also those of --data-keep
+muster data ls wiki pages --at 2h  # a directory as it was two hours ago
+muster data cp wiki pages/a.md .   # copy a file out of the newest snapshot, while it runs
 muster data restore wiki --at 2h   # after muster stop wiki: its files of two hours ago
 """
 
@@ -44,10 +47,10 @@ def _arguments(parser: Parser) -> None:
 
 
 def _is_verb_alone(args: argparse.Namespace) -> bool:
-    """Whether the user means a program that is called `snapshots` or `restore`."""
-    if args.verb == "restore":
+    """Whether the user means a program that is called like a verb for snapshots."""
+    if args.verb in ("restore", "ls", "cp"):
         return (args.name, args.at, args.path) == (None, None, None)
-    return args.verb == "snapshots" and args.name is None
+    return args.verb in ("snapshot", "snapshots") and args.name is None
 
 
 def _run(args: argparse.Namespace, context: Context) -> int:
@@ -62,7 +65,7 @@ def _run(args: argparse.Namespace, context: Context) -> int:
             error.hint = f"if you meant the command, name a program: muster data {args.verb} NAME"
             raise
         return Exit.OK
-    if args.verb in ("export", "import", "snapshots", "restore"):
+    if args.verb in ("export", "import", "snapshot", "snapshots", "ls", "cp", "restore"):
         return data_files.run(args, context)
     name = args.name if args.verb else ""
     if args.verb in ("sync", "verify"):

@@ -16,12 +16,13 @@ import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Final
 
 import msgspec
 
 from muster.volumes.archives.pack import pack
 from muster.volumes.archives.volumes import replace_volume
-from muster.volumes.btrfs import restore
+from muster.volumes.btrfs import retained
 from muster.volumes.engines import stored
 from muster.volumes.files import Volume
 from muster.volumes.messages import Begin, reason, source_of
@@ -31,6 +32,11 @@ from muster_protocol.errors import MusterError
 from muster_protocol.limits import FRAME_BYTES_MAX
 from muster_protocol.volumes import archives as a
 
+SEND_BUFFER_BYTES: Final = 8 * a.PIECE_BYTES
+"""The default holds less than one piece, so packing would stand still while the daemon reads."""
+
+_SO_SNDBUFFORCE: Final = 32
+
 
 class Daemon:
     """The connection. All methods block. Errors of all: OSError, RemoteError."""
@@ -38,6 +44,10 @@ class Daemon:
     def __init__(self, descriptor: int) -> None:
         self._socket = socket.socket(fileno=descriptor)
         self._socket.settimeout(a.TRANSFER_TIMEOUT_S)
+        try:
+            self._socket.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, SEND_BUFFER_BYTES)
+        except PermissionError:  # then net.core.wmem_max limits it
+            self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BUFFER_BYTES)
         self._decoder = FrameDecoder(bytes_max=FRAME_BYTES_MAX)
         self._sending = threading.Lock()
 
@@ -82,8 +92,9 @@ def main(descriptor: str) -> None:
     threading.Thread(target=daemon.send_heartbeats, daemon=True).start()
     try:
         metadata = VolumeMetadata.of(Path(directory), begin)
-        if request.kind in ("snapshots", "restore"):
-            daemon.send(restore.reply_to(request, metadata, begin))
+        if request.kind not in ("import", "export"):
+            for reply in retained.replies_to(request, metadata, begin, source_of(source)):
+                daemon.send(reply)
             return
         if request.kind == "import":
             daemon.send(a.Began())
@@ -93,21 +104,27 @@ def main(descriptor: str) -> None:
                 stored(metadata, begin) as engine,
                 engine.reading(request.at_least, source_of(source)) as (directories, wall),
             ):
-                _export(daemon, Volume(*directories, is_numeric=begin.is_numeric), request, wall)
+                volume = Volume(*directories, is_numeric=begin.is_numeric)
+                parts = pack(volume, request.task.volume, is_read_only=engine.name == "btrfs")
+                _export(daemon, parts, wall)
         daemon.send(a.Finished())
     except (MusterError, OSError) as error:
         daemon.fail(reason(error))
 
 
-def _export(daemon: Daemon, volume: Volume, request: a.ArchiveWanted, wall: float) -> None:
+def _export(daemon: Daemon, parts: Iterator[bytes], wall: float) -> None:
     daemon.send(a.Began(wall))
-    buffer = bytearray()
-    for part in pack(volume, request.task.volume):
-        buffer += part
-        while len(buffer) >= a.PIECE_BYTES:
-            daemon.send(a.Piece(bytes(buffer[: a.PIECE_BYTES])))
-            del buffer[: a.PIECE_BYTES]
-    daemon.send(a.Piece(bytes(buffer)))
+    waiting: list[bytes] = []
+    size = 0
+    for part in parts:
+        waiting.append(part)
+        size += len(part)
+        while size >= a.PIECE_BYTES:
+            data = b"".join(waiting)
+            daemon.send(a.Piece(data[: a.PIECE_BYTES]))
+            waiting = [data[a.PIECE_BYTES :]]
+            size -= a.PIECE_BYTES
+    daemon.send(a.Piece(b"".join(waiting)))
 
 
 if __name__ == "__main__":

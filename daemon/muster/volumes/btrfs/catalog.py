@@ -12,11 +12,12 @@ failover, any two hosts then share one.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Annotated, Final
+from typing import Annotated, Final, Literal
 
 import msgspec
 
 from muster.volumes.metadata import VolumeState
+from muster_protocol.errors import LocalError
 
 HOUR_S: Final = 3600
 DAY_S: Final = 86_400
@@ -29,6 +30,14 @@ OUTDATED_AFTER_S: Final = 600.0
 
 PIN_RENEWAL_INTERVAL_S: Final = 60.0
 """An idle volume's catalog is written only so often."""
+
+OCCASIONAL_SNAPSHOTS_MAX: Final = 10
+"""So many stay for each occasion. A busy day of deployments must not fill the image."""
+
+OCCASIONAL_KEEP_S_MIN: Final = 7 * DAY_S
+"""They stay so long, or as long as `--data-keep` reaches back. An old one holds much space."""
+
+Occasion = Literal["manual", "deployment"]
 
 Stamp = tuple[str, int]
 """The uuid and the ctransid of the live subvolume. Each change of a file changes it."""
@@ -48,6 +57,13 @@ class Snapshot(msgspec.Struct):
     is_final: bool = False
     """A program has ended with it, and it has not been verified since."""
     is_received: bool = False
+    occasions: dict[str, float] = {}
+    """When it was retained outside the hourly schedule, by `Occasion`."""
+
+    @property
+    def reasons(self) -> list[str]:
+        """Why it is retained; empty if it only serves replication."""
+        return [*(["hourly"] if self.is_retained else []), *sorted(self.occasions)]
 
 
 class Pin(msgspec.Struct, frozen=True):
@@ -86,6 +102,15 @@ class Catalog(msgspec.Struct):
     """When this volume or an ancestor was last found equal to that of another host."""
     retained_wall: float = 0.0
     scrubbed_wall: float = 0.0
+    task_digest: str = ""
+    """Identifies the version of the program that has had the volume last."""
+
+    def named(self, name: str) -> Snapshot:
+        """Errors: LocalError if there is no such snapshot."""
+        for each in self.snapshots:
+            if each.name == name:
+                return each
+        raise LocalError(f"it has no snapshot {name!r}")
 
     def find(self, uuid: str) -> Snapshot | None:
         return next((each for each in self.snapshots if each.uuid == uuid), None)
@@ -135,6 +160,19 @@ class Catalog(msgspec.Struct):
         daily = list({each.wall // DAY_S: each for each in hourly}.values())
         return {each.uuid for each in (*hourly[-hours - 1 :], *daily[-days - 1 :])}
 
+    def occasional(self, keep: tuple[int, int] | None) -> set[str]:
+        """The snapshots that stay because a user or a deployment has retained them. Their age
+        counts up to the newest snapshot, so those of an unchanged volume do not expire."""
+        hours, days = keep or (0, 0)
+        newest = max((each.wall for each in self.snapshots), default=0.0)
+        since = newest - max(hours * HOUR_S, days * DAY_S, OCCASIONAL_KEEP_S_MIN)
+        kept = set[str]()
+        for occasion in ("manual", "deployment") if hours or days else ("manual",):
+            taken = [each for each in self.snapshots if occasion in each.occasions]
+            recent = taken[-OCCASIONAL_SNAPSHOTS_MAX:]
+            kept.update(each.uuid for each in recent if each.occasions[occasion] >= since)
+        return kept
+
     def transfers(self, target: Snapshot, theirs: set[str]) -> list[Snapshot | None]:
         """The newest common parent, or None, and then the snapshots to send, up to `target`.
         `theirs`: the uuids that the other host has."""
@@ -145,7 +183,7 @@ class Catalog(msgspec.Struct):
                 continue
             if each.uuid in theirs:
                 chain = [each]
-            elif each.is_retained or each.uuid in needed or each.uuid == target.uuid:
+            elif each.reasons or each.uuid in needed or each.uuid == target.uuid:
                 chain.append(each)
             if each.uuid == target.uuid:
                 break

@@ -69,6 +69,9 @@ class BtrfsEngine(Engine):
             store.promote(catalog)
             if before.exists and catalog.is_retention_due(store.rules.keep, time.time()):
                 store.take(catalog, None)  # a job may end before `Upkeep` takes one
+            if not before.exists:  # an empty volume is not worth a snapshot
+                catalog.task_digest = self.begin.task_digest
+            store.begin_version(catalog, None, self.begin.task_digest)
             mark = VolumeVersion(self.begin.term, LIVE)
             catalog.state = VolumeState(mark, more=self.metadata.more)
             catalog.sealed = None

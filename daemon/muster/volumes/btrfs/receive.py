@@ -226,6 +226,8 @@ class Receiver:
             head.is_final |= commit.mark.number == LIVE
             for each in catalog.snapshots:
                 each.is_retained |= each.uuid in commit.retained
+                each.occasions |= commit.occasions.get(each.uuid, {})
+            catalog.task_digest = commit.task_digest
             catalog.state = VolumeState(commit.mark, commit.wall, more=store.metadata.more)
             catalog.head = head.uuid
             catalog.edits = commit.edits

@@ -18,40 +18,21 @@ from muster.volumes.btrfs import mounting, subvolumes, tools
 from muster.volumes.btrfs.catalog import Catalog, Snapshot
 from muster.volumes.btrfs.catalog_file import RENAME_EXCHANGE
 from muster.volumes.btrfs.engine import BtrfsEngine
-from muster.volumes.btrfs.store import CATALOG, Store
-from muster.volumes.messages import Begin
-from muster.volumes.metadata import VolumeMetadata
+from muster.volumes.btrfs.store import Store
 from muster_protocol.errors import LocalError
-from muster_protocol.volumes.archives import ArchiveWanted, Restored, Retained
+from muster_protocol.volumes.archives import ArchiveWanted
 
 
-def reply_to(request: ArchiveWanted, metadata: VolumeMetadata, begin: Begin) -> Retained | Restored:
-    """List the retained snapshots, or restore one of them."""
-    is_restore = request.kind == "restore"
-    with metadata.locked() if is_restore else metadata.opened():
-        if not (metadata.path / CATALOG).exists():  # the engine would create an empty image
-            raise LocalError("its volume is not converted to btrfs yet, so it has no snapshots")
-        engine = BtrfsEngine(metadata, begin)
-        if is_restore:
-            return Restored(str(_restore(engine, request) or ""))
-        snapshots = engine.store.catalog().snapshots
-        return Retained({each.name: each.wall for each in snapshots if each.is_retained})
-
-
-def _restore(engine: BtrfsEngine, request: ArchiveWanted) -> Path | None:
+def restore(engine: BtrfsEngine, request: ArchiveWanted) -> Path | None:
     """Returns where the replaced files are kept; None if the path did not exist."""
     store = engine.store
     declared = request.task.volume
     with store.edited() as catalog:
         if catalog.state is None or catalog.state.mark < request.at_least:
             raise LocalError("it no longer has the newest data")
-        snapshot = next((each for each in catalog.snapshots if each.name == request.snapshot), None)
-        if snapshot is None:
-            raise LocalError(f"it has no snapshot {request.snapshot!r}")
+        snapshot = catalog.named(request.snapshot)
         for path in [request.path] if request.path else declared:
-            inner = _in_subvolume(store, declared, path)
-            if _first_missing(store.path_of(snapshot), inner) is not None:
-                raise LocalError(f"{path!r} does not exist in that snapshot")
+            existing_path(store, store.path_of(snapshot), declared, path)
         store.promote(catalog)
         store.bind()
         if not request.path:
@@ -99,6 +80,16 @@ def _restore_path(
     return aside / path if aside else None
 
 
+def existing_path(
+    store: Store, snapshot: Path, declared: Sequence[str], text: str
+) -> PurePosixPath:
+    """Where a user's path is in a snapshot. It has to exist, without a link on the way."""
+    inner = _in_subvolume(store, declared, text)
+    if _first_missing(snapshot, inner) is not None:
+        raise LocalError(f"{text!r} does not exist in that snapshot")
+    return inner
+
+
 def _in_subvolume(store: Store, declared: Sequence[str], text: str) -> PurePosixPath:
     """Where a user's path is in a subvolume. A relative one begins in the first directory."""
     path = PurePosixPath(declared[0], text)
@@ -120,7 +111,7 @@ def _first_missing(subvolume: Path, path: PurePosixPath) -> PurePosixPath | None
             return each
         except NotADirectoryError as error:
             reason = f"the path leads through {each.parent.name!r}, a symbolic link or a file"
-            raise LocalError(f"{reason}: name the real path, or restore that one") from error
+            raise LocalError(f"{reason}: name the real path") from error
     return None
 
 

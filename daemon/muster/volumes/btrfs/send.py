@@ -189,6 +189,8 @@ class Sender:
             retained_wall=catalog.retained_wall,
             edits=catalog.edits,
             is_original=hands_over,
+            occasions={each.uuid: each.occasions for each in catalog.snapshots if each.occasions},
+            task_digest=catalog.task_digest,
         )
         self._request(commit)
         if hands_over:

@@ -29,7 +29,7 @@ from msgspec.structs import replace
 from muster.base.mounts import VOLUME_IMAGES, mounts
 from muster.base.process_tree import Source
 from muster.volumes.btrfs import catalog_file, mounting, subvolumes
-from muster.volumes.btrfs.catalog import PIN_EXPIRY_S, Catalog, Snapshot, Stamp
+from muster.volumes.btrfs.catalog import PIN_EXPIRY_S, Catalog, Occasion, Snapshot, Stamp
 from muster.volumes.btrfs.image import Image
 from muster.volumes.btrfs.private_copy import delete_abandoned_copies
 from muster.volumes.freeze import frozen
@@ -284,6 +284,18 @@ class Store:
             catalog.retained_wall = wall
         return head, wall, pause_s
 
+    def retain(self, catalog: Catalog, source: Source | None, occasion: Occasion) -> Snapshot:
+        """Retain the volume as it is now. `source`: the program's processes, if it runs."""
+        snapshot, _, _ = self.take(catalog, source)
+        snapshot.occasions[occasion] = time.time()
+        return snapshot
+
+    def begin_version(self, catalog: Catalog, source: Source | None, task_digest: str) -> None:
+        """With `--data-keep`, retain the volume if another version of its program gets it now."""
+        if any(self.rules.keep or ()) and task_digest not in ("", catalog.task_digest):
+            self.retain(catalog, source, "deployment")
+        catalog.task_digest = task_digest
+
     def _snapshot(self, path: Path, source: Source | None) -> tuple[float, float]:
         """Without a freeze, writes that the program has not synced could be out of order."""
         if source is None:
@@ -322,6 +334,7 @@ class Store:
         for host in catalog.outdated(PIN_EXPIRY_S):
             del catalog.pins[host]
         kept = catalog.needed() | catalog.retained(self.rules.keep)
+        kept |= catalog.occasional(self.rules.keep)
         self.delete(catalog, [each for each in catalog.snapshots if each.uuid not in kept])
         self.discard_unrecorded(catalog)
 

@@ -171,7 +171,7 @@ class Upkeep:
                 store.delete(catalog, oldest)
             if not oldest:
                 return
-            if retained := [each for each in oldest if each.is_retained]:
+            if retained := [each for each in oldest if each.reasons]:
                 count += len(retained)
                 until = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(retained[-1].wall))
                 self.pruned = Pruning(time.time(), f"{count} up to {until}; to keep more, {GROW}")
@@ -208,8 +208,8 @@ class Upkeep:
         """The snapshots that may be pruned, in that order."""
         needed = catalog.needed()
         spare = [each for each in catalog.snapshots if each.uuid not in needed]
-        spare = [each for each in spare if with_retained or not each.is_retained]
-        spare.sort(key=lambda each: each.is_retained)
+        spare = [each for each in spare if with_retained or not each.reasons]
+        spare.sort(key=lambda each: (bool(each.occasions), bool(each.reasons)))
         return [each for each in spare if not self._store.is_being_read(each)]
 
     def await_free_space(self) -> bool:

@@ -77,6 +77,9 @@ class Commit(_Message, frozen=True):
     retained_wall: float
     edits: int
     is_original: bool
+    occasions: dict[str, dict[str, float]] = {}
+    """Those of its snapshots, by uuid."""
+    task_digest: str = ""
 
 
 class Verify(_Message, frozen=True):

@@ -69,13 +69,13 @@ class Archives:
         stream without an end. Errors: LocalError, OSError."""
         volumes = self._volumes
         name = request.name
-        is_export = request.kind == "export"
+        takes_snapshot = request.kind in ("export", "retain")
         begin = await volumes.begin(request.task, request.rules)
         with self._clock.move_on_after(TRANSFER_TIMEOUT_S / 2):
-            while is_export and volumes.is_running(name) and not volumes.source(name):
+            while takes_snapshot and volumes.is_running(name) and not volumes.source(name):
                 await self._clock.sleep(START_POLL_INTERVAL_S)  # it is starting or stopping
         source = volumes.source(name) or ""
-        may_run = request.kind == "snapshots" or (source and is_export)
+        may_run = request.kind in ("snapshots", "list", "read") or (source and takes_snapshot)
         if volumes.is_running(name) and not may_run:
             raise LocalError(RUNS_THERE)
         order = (request, str(first), begin, source if isinstance(source, int) else str(source))

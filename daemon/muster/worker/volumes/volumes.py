@@ -10,6 +10,7 @@ from __future__ import annotations
 import array
 import contextlib
 import functools
+import hashlib
 import math
 import os
 import socket
@@ -17,6 +18,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
+import msgspec
 import trio
 from msgspec.structs import replace
 
@@ -27,7 +29,7 @@ from muster.runtime.lines import Frames
 from muster.volumes.btrfs.image import why_no_image
 from muster.volumes.btrfs.mounting import release_all
 from muster.volumes.folders import IMAGE, folder_of
-from muster.volumes.messages import Begin, Report
+from muster.volumes.messages import Begin, Report, TakeSnapshot
 from muster.worker import systemctl
 from muster.worker.instances import (
     NOT_STARTED,
@@ -37,7 +39,13 @@ from muster.worker.instances import (
     not_allowed,
 )
 from muster.worker.volumes.conversions import Converter
-from muster.worker.volumes.snapshots import PROGRESS_TIMEOUT_S, Connected, Replicator, started
+from muster.worker.volumes.snapshots import (
+    PROGRESS_TIMEOUT_S,
+    START_POLL_INTERVAL_S,
+    Connected,
+    Replicator,
+    started,
+)
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.errors import LocalError
 from muster_protocol.health.signs import format_value
@@ -48,6 +56,7 @@ from muster_protocol.programs.exchange import (
     DataStreamWanted,
     HealthChecked,
     HostData,
+    RunInstance,
 )
 from muster_protocol.programs.reasons import Code, Plain, Reason
 from muster_protocol.programs.records import LIVE, DataRules, Task
@@ -59,6 +68,9 @@ from muster_protocol.worker.messages import DATA_STREAMS, DataStream
 
 CONNECT_TIMEOUT_S: Final = 15.0
 """How long to wait for a connection. The daemon says after 13 s why there is none."""
+
+RETAIN_TIMEOUT_S: Final = 60.0
+"""How long a new version waits for its snapshot. It may be the fix for a program in trouble."""
 
 
 class Volumes:
@@ -460,7 +472,7 @@ class Volumes:
     async def _prepare(self, instance: OrderedInstance, begin: Begin) -> Report | None:
         """Copying the files may take hours. None: the instance has had to stop meanwhile."""
         run = instance.run
-        begin = replace(begin, takes_progress=True)
+        begin = replace(begin, takes_progress=True, task_digest=_digest_of(run.task))
         copying = trio.CancelScope()
 
         def on_heartbeat(report: Report) -> None:
@@ -479,6 +491,29 @@ class Volumes:
         self._checks.pop(run.name, None)  # the next check finds out how far it has come
         return None
 
+    async def retain_before(self, instance: OrderedInstance, update: RunInstance) -> str:
+        """With `--data-keep`, retain a snapshot before a running group replaces members. Returns
+        why that has failed; "" if it has not."""
+        rules = update.data.rules if update.data else None
+        if rules is None or not any(rules.keep or ()):
+            return ""
+        with self._clock.move_on_after(RETAIN_TIMEOUT_S):
+            while not (source := instance.source):
+                if instance.stopping.is_set() or not self.is_running(update.name):
+                    return ""  # the next start retains one
+                await self._clock.sleep(START_POLL_INTERVAL_S)
+            try:
+                begin = await self.begin(update.task, rules)
+                begin = replace(begin, task_digest=_digest_of(update.task))
+                async with started("update", self._directory(update.task), begin) as process:
+                    await process.send(
+                        TakeSnapshot(0, source if isinstance(source, int) else str(source))
+                    )
+                    return (await process.receive()).why_not
+            except (LocalError, OSError) as error:
+                return str(error)
+        return f"it took more than {RETAIN_TIMEOUT_S:.0f} s"
+
     def _is_replicated(self, name: str, epoch: int) -> bool:
         replicas = self._known[name].replicas
         return any(each.mark.term == epoch and not each.why_not for each in replicas)
@@ -486,6 +521,13 @@ class Volumes:
     def follow(self, name: str, order: DataOrder | None) -> None:
         if name in self._running:
             self._running[name].follow(order)
+
+
+def _digest_of(task: Task) -> str:
+    """The version's number would not do, because each restart raises it. A new health check takes
+    effect without a start."""
+    content = msgspec.msgpack.encode(replace(task, health=None), order="sorted")
+    return hashlib.blake2b(content, digest_size=8).hexdigest()
 
 
 async def receive_socket(stream: trio.SocketStream) -> socket.socket:

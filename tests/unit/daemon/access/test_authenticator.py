@@ -58,10 +58,11 @@ NEEDS = {
         shared.count shared.rivals programs.call programs.agents programs.state programs.entries
         signals.send votes.ask votes.end""",
     ("deploy", "named"): """programs.put programs.start programs.restart programs.rollback
-        programs.logs programs.output programs.sync programs.trace programs.export
+        programs.logs programs.output programs.sync programs.trace programs.export volumes.retain
         blobs.pin blobs.prepare blobs.replicate blobs.locate""",
     ("deploy", "all"): """programs.stop programs.move programs.reset programs.verify programs.use
-        programs.remove programs.hold volumes.export volumes.hosts exec.start exec.send""",
+        programs.remove programs.hold volumes.export volumes.hosts exec.start exec.send
+        volumes.files volumes.read""",
     ("admin", "all"): """join leave forget safe-to-stop upgrade.finish doctor agents.unpark
         agents.call bootstrap.reset config config.reload monitor debug.flight alerts.test
         alerts.silence backup.store backup.shared backup.origin volumes.import volumes.piece

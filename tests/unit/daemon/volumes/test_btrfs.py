@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from muster.node.commands.local_cluster import wait_for
 from muster.volumes.btrfs import wire
-from muster.volumes.btrfs.catalog import HOUR_S, Catalog, Snapshot
+from muster.volumes.btrfs.catalog import DAY_S, HOUR_S, Catalog, Snapshot
 from muster.volumes.btrfs.chunks import allocation
 from muster.volumes.btrfs.owners import why_unequal
 from muster.volumes.btrfs.upkeep import Upkeep
@@ -176,6 +176,19 @@ def test_retention_keeps_hours_and_the_end_of_each_day():
     taken = [Snapshot("0", str(hour), hour * HOUR_S, "", is_retained=True) for hour in hours]
     kept = Catalog("", snapshots=taken).retained((3, 2))
     assert sorted(map(int, kept)) == [215, 239, 242, 243, 244, 245]
+
+
+def test_deployments_displace_no_manual_snapshot_and_both_expire():
+    occasions = ["manual", *["deployment"] * 12]
+    taken = [
+        Snapshot("0", str(at), at, "", occasions={each: at}) for at, each in enumerate(occasions)
+    ]
+    catalog = Catalog("", snapshots=taken)
+    assert sorted(map(int, catalog.occasional((24, 0)))) == [0, *range(3, 13)]
+    assert catalog.occasional(None) == {"0"}
+    taken.append(Snapshot("0", "head", 8 * DAY_S, ""))
+    assert catalog.occasional((24, 0)) == set()
+    assert len(catalog.occasional((24, 30))) == 11
 
 
 def test_a_new_replica_gets_the_retained_snapshots(hosts):

@@ -13,7 +13,6 @@ from msgspec.structs import replace
 from muster.node.commands.local_cluster import wait_for
 from muster.volumes.btrfs import restore, subvolumes, tools
 from muster.volumes.btrfs.upkeep import Upkeep
-from muster.volumes.metadata import VolumeMetadata
 from muster_protocol.errors import LocalError
 from muster_protocol.programs.records import Task
 from muster_protocol.volumes.archives import ArchiveWanted
@@ -107,7 +106,8 @@ def test_a_restore_replaces_a_folder_with_protected_files(hosts):
     (snapshot,) = top_of(a).glob("snapshots/*")
     task = Task(data=str(a.data), more_data=(str(a.directories[1]),))
     request = ArchiveWanted("restore", "app", 1, task, snapshot=snapshot.name, path="folder")
-    restore.reply_to(request, VolumeMetadata(*a.directories), a.begin())
+    with a.stored() as engine:
+        restore.restore(engine, request)
     assert (log.read_text(), a.kept_aside("log")) == ("old", ["new"])
 
 

@@ -20,7 +20,9 @@ if TYPE_CHECKING:
     from muster_protocol.control.alerts import AlertsResult, AlertsTestResult
     from muster_protocol.control.backups import (
         OriginResult,
+        SnapshotFilesItem,
         SnapshotRestoreItem,
+        SnapshotRetainedResult,
         SnapshotsResult,
         StreamItem,
         VolumeHostsResult,
@@ -164,9 +166,7 @@ class Requests:
         only: Sequence[str] = (),
     ) -> DoneResult:
         """Give a user or a group a role on all hosts. `only` limits it to name patterns."""
-        return self._client.call(
-            "access.grant", name=name, role=role, kind=kind, only=list(only)
-        )
+        return self._client.call("access.grant", name=name, role=role, kind=kind, only=list(only))
 
     def revoke(
         self,
@@ -178,9 +178,7 @@ class Requests:
     ) -> DoneResult:
         """Revoke the grants of a user or a group: all, or those with `role` or a pattern of
         `only`."""
-        return self._client.call(
-            "access.revoke", name=name, kind=kind, role=role, only=list(only)
-        )
+        return self._client.call("access.revoke", name=name, kind=kind, role=role, only=list(only))
 
     def create_token(
         self,
@@ -256,8 +254,21 @@ class Requests:
         return self._client.call("volumes.hosts", name=name)
 
     def volume_snapshots(self, name: str) -> SnapshotsResult:
-        """List the snapshots of a program's volume that `--data-keep` has retained."""
+        """List the retained snapshots of a program's volume."""
         return self._client.call("volumes.snapshots", name=name)
+
+    def retain_snapshot(self, name: str) -> SnapshotRetainedResult:
+        """Retain a snapshot of a program's btrfs volume as it is now."""
+        return self._client.call("volumes.retain", name=name)
+
+    def snapshot_files(self, name: str, snapshot: str, path: str) -> Iterator[SnapshotFilesItem]:
+        """Iterate over the entries of a directory in a retained snapshot. No link is followed."""
+        return self._client._items("volumes.files", name=name, snapshot=snapshot, path=path)
+
+    def read_snapshot_file(self, name: str, snapshot: str, path: str) -> Iterator[StreamItem]:
+        """Iterate over the parts of a regular file in a retained snapshot. It is complete only
+        after an item with `is_last`. No link is followed."""
+        return self._client._items("volumes.read", name=name, snapshot=snapshot, path=path)
 
     def restore_volume(
         self, name: str, snapshot: str, *, path: str = ""
@@ -340,9 +351,7 @@ class Requests:
     ) -> HistoryResult:
         """Return up to `points` values of each of these vital signs on each host, over the past
         `last_s` seconds."""
-        return self._client.call(
-            "health.history", signs=list(signs), last_s=last_s, points=points
-        )
+        return self._client.call("health.history", signs=list(signs), last_s=last_s, points=points)
 
     def performance(self) -> PerformanceResult:
         """Report how fast the cluster is, and what would make it faster."""
