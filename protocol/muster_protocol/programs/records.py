@@ -8,6 +8,8 @@ also one that does not know them.
     programs/NAME        `Program`: what a user wants to run, written by `muster run`
     places/NAME/SLOT     `Allocation`: which worker holds one instance, written by the leader alone
     updates/NAME/SLOT    `Update`: a newer version that this instance got while it ran
+    runs/NAME/MEMBER     `MemberJob`: the newest run of a member with a schedule (`member_jobs`)
+    last-lines/NAME/M    `LastLines`: the output before the newest failure (`last_lines`)
     sessions/ID          `WorkerSession`: one lease of one worker, written by the leader alone
     former-sessions/ID   the same for a former cluster, until its programs resume
     pauses/failover      `Pause`: an operator has paused failover
@@ -32,6 +34,7 @@ also one that does not know them.
     routes               the program that last claimed a route; see `routes.LAST_CLAIM`
     listed/NAME          its ports that an ingress may still use; see `listings.LISTED`
     ingress              `IngressReport`: the certificates, written for the ingress
+    ingress/NODE         the same for one of its `fronts`: the backends that it cannot reach
     cluster              the id of the cluster in which these programs run
     resume               the id of another one in which an operator lets them run
 
@@ -298,6 +301,16 @@ class ConfigFile(Record, frozen=True, kw_only=True):
     is_executable: bool = False
 
 
+class Schedule(Record, frozen=True, kw_only=True):
+    """When a member of a group runs. Each field means what it does in the `Program` of a job."""
+
+    cron: str
+    zone: str = ""
+    retry: bool = False
+    delay_s: Seconds = 0.0
+    waits: bool = False
+
+
 class Task(Record, frozen=True, kw_only=True):
     """What one instance of a `Program` runs: a `command`, a systemd `unit`, a `container`, an
     `agent`, or a group of `members`. The other fields set its user, environment, limits and health
@@ -378,6 +391,11 @@ class Task(Record, frozen=True, kw_only=True):
     blobs: dict[Digest, UInt] = {}
     """Set by the cluster: the sizes of its artifacts, and of code that is too large for the store,
     by digest. A group lists those of its members, too."""
+    is_migration: bool = False
+    """If this member changes, the members before it run on, and those after it restart. The daemon
+    sets `once` with it."""
+    schedule: Schedule | None = None
+    """This member is a cron job. It does not start with its group."""
 
     @property
     def gpus(self) -> int:
@@ -472,11 +490,17 @@ class Task(Record, frozen=True, kw_only=True):
 
 class Route(Record, frozen=True, kw_only=True):
     """The ingress passes requests for the host `name` to this `port`. In a group, it is a port of
-    this `member`."""
+    this `member`. With a `path` such as "/api", it passes only those for that path and below."""
 
     name: str
     port: PortNumber
     member: str = ""
+    path: str = ""
+
+    @property
+    def prefix(self) -> str:
+        """The name with the path, such as shop.example.org/api."""
+        return self.name + self.path
 
 
 class Program(Record, frozen=True, kw_only=True):
@@ -549,6 +573,14 @@ class Program(Record, frozen=True, kw_only=True):
     """The calls of an agent have to meet these, such as "99% in 100ms" and "1% errors"."""
     routes: tuple[Route, ...] = ()
     """The host names under which the ingress publishes it."""
+    redirects: dict[str, str] = {}
+    """The ingress redirects each of these host names to another one."""
+    allow_from: dict[str, tuple[str, ...]] = {}
+    """The only networks that may reach a name, or a path such as shop.example.org/admin."""
+    trusted_proxies: tuple[str, ...] = ()
+    """For the ingress: the networks of HTTP proxies whose X-Forwarded-For it believes."""
+    tcp_balancers: tuple[str, ...] = ()
+    """For the ingress: the networks of load balancers that hide their clients' addresses."""
     in_place_since: UInt = 0
     """The instances of this version of a group, and of later ones, only have to replace the members
     that differ (`members`). 0: all restart."""

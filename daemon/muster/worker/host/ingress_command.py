@@ -29,12 +29,12 @@ UNUSED_ADDRESS: Final = "127.255.255.254"
 """A port is taken there only if another server listens on all addresses."""
 
 
-def ingress_command(command: ProcessSpec) -> ProcessSpec:
+def ingress_command(command: ProcessSpec, *arguments: str) -> ProcessSpec:
     """The command of the ingress's task, as this installation runs it."""
     path = f"{command.environment.get('PATH', os.defpath)}:/usr/sbin"
     return replace(
         command,
-        argv=(sys.executable, "-Im", INGRESS),
+        argv=(sys.executable, "-Im", INGRESS, *arguments),
         environment={**command.environment, "PATH": path},
         stop_signal=signal.SIGTERM,  # HAProxy has to outlive Caddy's last requests
         account=replace(command.account, binds_low_ports=True),
@@ -49,16 +49,19 @@ def why_no_ingress(command: ProcessSpec, settings: Settings, *, runs_here: bool)
     if reason := _why_not_haproxy(path, command.account):
         return reason
     is_ipv6 = ":" in settings.listen
+    is_wildcard = settings.local_address != settings.listen
+    unused = "::1" if is_ipv6 else UNUSED_ADDRESS
     for port in () if runs_here else (settings.http_port, settings.https_port):
         try:
             with socket.socket(socket.AF_INET6 if is_ipv6 else socket.AF_INET) as trial:
                 trial.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-                trial.bind(("::1" if is_ipv6 else UNUSED_ADDRESS, port))
+                trial.bind((settings.listen if is_wildcard else unused, port))
         except OSError as error:
             if error.errno != errno.EADDRINUSE:
                 return f"it cannot listen on port {port}: {error.strerror}"
             advice = "if that is the host's own Caddy: systemctl disable --now caddy"
-            return f"another server has port {port} on all addresses; {advice}"
+            where = "" if is_wildcard else " on all addresses"
+            return f"another server has port {port}{where}; {advice}"
     return ""
 
 
