@@ -370,7 +370,7 @@ class Worker:
         elif isinstance(effect, NewCheck):
             self._instances[effect.epoch].replace_check(effect)
         elif isinstance(effect, ReplaceMembers):
-            self._replace_members(effect)
+            self._nursery.start_soon(self._replace_members, effect)
         elif isinstance(effect, InstanceVolume):
             self._follow_volume(self._instances[effect.epoch], effect.order)
         else:
@@ -408,10 +408,14 @@ class Worker:
         if until is not None:
             self._held_addresses.renew(until)
 
-    def _replace_members(self, effect: ReplaceMembers) -> None:
+    async def _replace_members(self, effect: ReplaceMembers) -> None:
         instance = self._instances.get(effect.epoch)
         if instance is None:
             return  # it has just ended
+        if reason := await self.volumes.retain_before(instance, effect.run):
+            self.logger.error("snapshot.failed", name=effect.run.name, why=reason)
+        if effect.epoch not in self._instances or effect.run.version < instance.run.version:
+            return  # it has ended meanwhile, or has got a later version
         instance.run = replace(effect.run, epoch=effect.epoch, data=instance.run.data)
         if isinstance(instance.running, Group):
             instance.running.update(instance.run)
