@@ -31,6 +31,7 @@ from muster.scheduler.code_link import send_code
 from muster.scheduler.heartbeats import Heartbeats
 from muster.scheduler.host_metrics import HostMetrics
 from muster.scheduler.keeper_link import KeeperLink
+from muster.scheduler.last_lines import LastLinesWriter
 from muster.scheduler.names.latest import LatestNames
 from muster.scheduler.renewal_relay import RenewalRelay
 from muster.scheduler.volume_link import VolumeLink
@@ -125,6 +126,9 @@ class WorkerLink(Agent):
         self.rng = node.entropy.stream("renewals")
         self.metrics = HostMetrics(node, self.post)
         self._notices = RateLimitedNotices(clock, functools.partial(node.log, self.name))
+        self._last_lines = LastLinesWriter(
+            node, self.logs, functools.partial(self._notices.report, "lines")
+        )
         self.data = VolumeLink(clock, self.streams, self.addresses, self.greet_worker)
         self.send_code = functools.partial(send_code, node, self.greet_worker)
         self.names = LatestNames(clock, self.overview, self._leased_session)
@@ -414,6 +418,7 @@ class WorkerLink(Agent):
             nursery.start_soon(self.names.run)
             nursery.start_soon(self.heartbeats.run)
             nursery.start_soon(self.keeper.run)
+            nursery.start_soon(self._last_lines.run)
             served = {
                 Purpose.PROGRAM_LOGS: self._serve_logs,
                 Purpose.PROGRAM_DATA: self.data.accept,
@@ -496,6 +501,7 @@ class WorkerLink(Agent):
         if self._configured is None:
             self._configure_worker(renew)
         self._report_lapse(renew)
+        self._last_lines.observe(renew.states)
         self._renewal_at = self.clock.now()
         store = self._node.store()
         if store is not None and store.is_disk_hanging(self._renewal_at):

@@ -42,6 +42,11 @@ class ExitStatus(msgspec.Struct, frozen=True):
         """The exit code or the signal, as text."""
         return f"exit code {self.code}" if self.code >= 0 else f"signal {-self.code}"
 
+    @property
+    def ending(self) -> str:
+        """The note about it in a log."""
+        return f"ended with {self.how}: {self.why}" if self.why else f"ended with {self.how}"
+
 
 class CannotStart(LocalError):
     """An instance cannot be started. The text is its reason, for users."""

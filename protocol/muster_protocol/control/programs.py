@@ -48,6 +48,7 @@ from muster_protocol.programs.records import (
     Program,
     ProgramName,
     Route,
+    Schedule,
     Task,
     VolumeVersion,
     Wall,
@@ -89,6 +90,10 @@ class DeclaredArtifact(Artifact, frozen=True, kw_only=True, forbid_unknown_field
     """An `Artifact` in a request."""
 
 
+class DeclaredSchedule(Schedule, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A `Schedule` in a request."""
+
+
 class DeclaredTask(Task, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A `Task` in a request. The daemon fills in `secrets`."""
 
@@ -98,6 +103,7 @@ class DeclaredTask(Task, frozen=True, kw_only=True, forbid_unknown_fields=True):
     members: tuple[DeclaredTask, ...] = ()
     files: tuple[DeclaredFile, ...] = ()
     deps: DeclaredDependencies | None = None
+    schedule: DeclaredSchedule | None = None
     artifacts: dict[str, DeclaredArtifact] = {}  # type: ignore[assignment]  # it is never changed
 
 
@@ -204,7 +210,8 @@ class DataUseParams(Params, frozen=True, kw_only=True):
 class ProgramLogsParams(Params, frozen=True, kw_only=True):
     """The newest `last` lines of a program's output, of one instance or of all. `since`: wall
     seconds. `follow`: go on with new lines. `quiet`: leave out what the hosts say about the
-    program. `member`: only the lines of this member of a group, without its name."""
+    program. `member`: only the lines of this member of a group, without its name. `failed`:
+    only the stored last lines of the newest failures."""
 
     name: ProgramName
     copy: str = ""
@@ -213,6 +220,7 @@ class ProgramLogsParams(Params, frozen=True, kw_only=True):
     follow: bool = False
     quiet: bool = False
     member: str = ""
+    failed: bool = False
 
 
 class CallLogsParams(Params, frozen=True, kw_only=True):
@@ -653,6 +661,8 @@ class ProgramRow(Result, frozen=True, kw_only=True):
     next_wall: float | None = None
     rollout: RolloutRow | None = None
     targets: list[TargetRow] = []
+    jobs: list[ProgramRow] = []
+    """The members of a group that have a schedule, each as a job with the name GROUP/MEMBER."""
 
 
 class GpuRow(Result, frozen=True, kw_only=True):

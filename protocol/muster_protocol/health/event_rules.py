@@ -399,6 +399,7 @@ IGNORED: Final[Mapping[str, str]] = {
     "events.recovered": "reported by an event of its own",
     "events.damaged": "reported by an event of its own",
     "lease.evicted": "in the worker's own log: the programs move, which is reported",
+    "programs.lines.unstored": "the failure is reported, and its host still has the lines",
     "programs.keeper.unconfigured": "the missing keeper is reported as a problem",
     "lease.lapsing": "in the worker's own log: the programs move, which is reported",
     "membership.forget.refused": "the caller gets the error",

@@ -125,7 +125,9 @@ def silence_of(problem: Problem, silences: Mapping[str, Silence], *, wall: float
     """The silence for this problem: for its node, its program, its key, or its key without the
     instance (`disk`). That of a host does not hide that programs have left it."""
     node = "" if problem.key.startswith("moved:") else problem.node
-    for what in (node, program_of(problem.key), problem.key, problem.key.partition(":")[0]):
+    program = program_of(problem.key)
+    group = program.partition("/")[0]
+    for what in (node, program, group, problem.key, problem.key.partition(":")[0]):
         silence = silences.get(what)
         if silence is not None and silence.until > wall:
             return silence

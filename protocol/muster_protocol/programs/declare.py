@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from muster_protocol.errors import UsageError
 from muster_protocol.programs import ingress
 from muster_protocol.programs.host_ports import floating_ip
+from muster_protocol.programs.member_jobs import last_started
 from muster_protocol.programs.options import ROWS
 from muster_protocol.programs.records import START_GRACE_S, DataRules, Program, Task, record_bytes
 from muster_protocol.programs.routes import routed_ports
@@ -62,10 +63,11 @@ def completed(program: Program, *, name: str, files: tuple[str, ...], size: int)
     Errors: UsageError if it can never work.
     """
     task = program.task
-    members = task.members
-    if members and task.health and not members[-1].health:  # the group works if its last one does
-        members = (*members[:-1], replace(members[-1], health=task.health))
-    members = tuple(_completed_task(each, program) for each in members)
+    listed = list(task.members)
+    last = last_started(task)
+    if listed and task.health and not listed[last].health:  # the group works if its last one does
+        listed[last] = replace(listed[last], health=task.health)
+    members = tuple(_completed_member(_completed_task(each, program), name) for each in listed)
     task = _completed_task(task, program)
     needs_lease = task.agent is not None or ingress.is_ingress(task)
     program = replace(
@@ -109,6 +111,17 @@ def _completed_task(task: Task, program: Program) -> Task:
     container = normalized(task.container) if task.container is not None else None
     task = replace(task, restarts_alone=task.restarts_alone or bool(task.restart))
     return replace(task, unit=_full_name(task.unit), container=container, health=health)
+
+
+def _completed_member(member: Task, group: str) -> Task:
+    if (schedule := member.schedule) is not None:
+        schedule = replace(
+            schedule,
+            cron=NICKNAMES.get(schedule.cron, schedule.cron),
+            zone=schedule.zone or "UTC",
+            delay_s=delay_of(f"{group}/{member.name}", schedule.delay_s),
+        )
+    return replace(member, once=member.once or member.is_migration, schedule=schedule)
 
 
 def _one_line(reason: str) -> str:

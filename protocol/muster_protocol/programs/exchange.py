@@ -93,7 +93,7 @@ class MemberPhase(enum.StrEnum):
     STOPPING = "stopping"
     DONE = "done"
     FAILED = "failed"
-    """It has `restart = "no"`."""
+    """It has `restart = "no"`, or is a migration in a group that runs on."""
 
 
 class MemberState(msgspec.Struct, frozen=True, array_like=True):
@@ -119,6 +119,19 @@ class MemberState(msgspec.Struct, frozen=True, array_like=True):
     """The version of the group with which it has started."""
     memory_bytes: int | None = None
     cores: float | None = None
+
+
+class MemberRun(msgspec.Struct, frozen=True, array_like=True):
+    """The newest run of a member with a schedule. `run`: the number in its order, or 0 before the
+    first. `code`: the exit code, or minus the signal; None until it has ended."""
+
+    name: str
+    run: UInt = 0
+    began_wall: Wall = 0.0
+    code: int | None = None
+    why: str = ""
+    cause: Cause | None = None
+    was_interrupted: bool = False
 
 
 class InstanceState(msgspec.Struct, frozen=True, array_like=True):
@@ -156,6 +169,8 @@ class InstanceState(msgspec.Struct, frozen=True, array_like=True):
     """The part of `age_s` before the newest replacement of members."""
     lacks_check: bool = False
     """It should run the health checks of its images, but these have none, and it has no other."""
+    runs: tuple[MemberRun, ...] = ()
+    """One for each member with a schedule. These are not among `members`."""
 
     @property
     def awaits_members(self) -> bool:
@@ -409,6 +424,13 @@ class GroupDigests(msgspec.Struct, frozen=True, array_like=True, omit_defaults=T
     """The side members. They follow from the program's routes and ports, which a task lacks."""
 
 
+class RunOrder(msgspec.Struct, frozen=True, array_like=True):
+    """Start this run of a member once, or stop it. Either way, the worker reports its end."""
+
+    run: UInt
+    is_stopping: bool = False
+
+
 class RunInstance(msgspec.Struct, frozen=True, array_like=True, tag="run"):
     """Run this instance. `secrets`: the contents of the task's secret files. `data`: set if the
     task has a volume. `token`: the program's, if the task has `may`."""
@@ -425,6 +447,8 @@ class RunInstance(msgspec.Struct, frozen=True, array_like=True, tag="run"):
     """It starts so much later, because the ingress may still send requests to its ports."""
     digests: GroupDigests | None = None
     """A group that runs an earlier version replaces the members whose digests differ."""
+    runs: dict[str, RunOrder] = {}
+    """By member, until the leader has stored their ends. Any other run has to stop."""
 
     def updates(self, version: int) -> bool:
         """Whether this replaces members of its instance, which runs this version."""
@@ -596,6 +620,7 @@ class Described(msgspec.Struct, frozen=True):
     version: int = 0
     members: tuple[MemberState, ...] = ()
     has_check: bool = True
+    runs: tuple[MemberRun, ...] = ()
 
 
 class Measured(msgspec.Struct, frozen=True):
@@ -671,7 +696,7 @@ class NewCheck(Effect, msgspec.Struct, frozen=True):
 
 
 class ReplaceMembers(Effect, msgspec.Struct, frozen=True):
-    """Replace the members of a running group that differ from this order."""
+    """Replace the members of a running group that differ from this order, and follow its `runs`."""
 
     epoch: int
     run: RunInstance

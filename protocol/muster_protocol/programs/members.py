@@ -4,6 +4,8 @@ An order carries a digest of each member, and one of all that they share. The wo
 digests of what runs. If the shared one differs, the whole group restarts. Otherwise only the
 members with another digest do. Nothing depends on the versions in between, so this also holds for a
 rollback, and after a version that no host has taken.
+
+The digest of a migration is part of those of the members after it, so they stop while it runs.
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ from msgspec.structs import replace
 
 from muster_protocol.errors import Refused, UsageError
 from muster_protocol.programs.exchange import GroupDigests, InstanceState
+from muster_protocol.programs.member_jobs import started_names
 from muster_protocol.programs.records import Container, Program, Task
 from muster_protocol.programs.rules.paths import VOLUME_NAME
 
@@ -29,11 +32,15 @@ def digests_of(program: Program) -> GroupDigests:
         replace(task, members=(), secrets=(), stop_within_s=0.0, not_as_root=False, blobs={}),
         _secrets(program, ""),
     ]
+    migrations: list[bytes] = []
     for name, member in zip(task.member_names, task.members, strict=True):
         container = replace(member.container or Container(image=""), resolve="")
         plain = replace(member, container=container, not_as_root=False)
-        members[name] = _digest(plain, _secrets(program, name), program.member_restarts.get(name))
-        if member.once or member.is_mount:  # the members after it build on it
+        own = plain, _secrets(program, name), program.member_restarts.get(name)
+        members[name] = _digest(*own, *(() if member.schedule else migrations))
+        if member.is_migration:
+            migrations.append(members[name])
+        elif member.once or member.is_mount:  # the members after it build on it
             shared.append(members[name])
     prepared = {each for member in task.members for each in _prepared_for(task, member)}
     return GroupDigests(_digest(*shared, sorted(prepared)), members)
@@ -82,7 +89,8 @@ def outdated_members(program: Program, state: InstanceState) -> tuple[str, ...] 
         return None
     new = digests_of(program)
     running = {each.name: each.digest for each in state.members}
-    return _differing(running, new.members) if state.group_digest == new.group else None
+    wanted = {name: new.members[name] for name in started_names(program.task)}
+    return _differing(running, wanted) if state.group_digest == new.group else None
 
 
 def secret_origins(before: Program, after: Program, unchanged: Collection[str]) -> dict[str, str]:
@@ -103,7 +111,9 @@ def find_member(name: str, task: Task, member: str) -> Task:
 def restarted(name: str, program: Program, *, member: str) -> Program:
     """The record after `muster restart NAME/MEMBER`. Errors: Refused, UsageError."""
     task = find_member(name, program.task, member)
-    if task.once or task.is_mount:
+    if task.schedule is not None:
+        raise UsageError(f"{member} has a schedule: muster start {name}/{member} runs it now")
+    if (task.once and not task.is_migration) or task.is_mount:
         raise UsageError(f"{member} starts only with its whole group: muster restart {name}")
     if not program.is_wanted:
         raise Refused("conflict", f"{name} is stopped: muster start {name}")

@@ -67,6 +67,7 @@ class Code(enum.StrEnum):
     NOT_DUE = "not-due"
     RUNS_SKIPPED = "runs-skipped"
     NEXT_RUN_WAITS = "next-run-waits"
+    AWAITS_RUN = "awaits-run"
     AWAITS_HEALTH = "awaits-health"
     UNHEALTHY = "unhealthy"
     MEMBER_RESTARTS = "member-restarts"

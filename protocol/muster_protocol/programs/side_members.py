@@ -30,7 +30,7 @@ def lacks_server(program: Program, state: InstanceState) -> bool:
 
 def _servers(program: Program) -> list[int]:
     """The positions of the members that serve a route or a port."""
-    members = dict(enumerate(program.task.members))
+    members = {at: each for at, each in enumerate(program.task.members) if not each.schedule}
     names = program.task.member_names
     routed = [route.member for route in program.routes]
     servers = [at for at, task in members.items() if names[at] in routed or published_ports(task)]

@@ -160,6 +160,10 @@ class Decision:
         That may last for hours, so nothing should wait for it."""
         return self.allocation(instance).session in self._sessions.silent
 
+    def unanswered_s(self, instance: InstanceKey) -> float:
+        """How long this leader has not replied to the worker that holds an instance."""
+        return self._sessions.unanswered_s(self.allocation(instance).session, self.now)
+
     def state(self, instance: InstanceKey) -> InstanceState | None:
         """What the worker that holds an instance reports of it."""
         entry = self.stored.allocations.get(instance)

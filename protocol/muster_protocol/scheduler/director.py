@@ -31,6 +31,7 @@ from muster_protocol.scheduler.images import Images
 from muster_protocol.scheduler.instances import CLOCK_SKEW_S
 from muster_protocol.scheduler.keeper_queries import KeeperQueries
 from muster_protocol.scheduler.list_holders import ListHolders
+from muster_protocol.scheduler.member_runs import stale_jobs
 from muster_protocol.scheduler.member_updates import stale_updates
 from muster_protocol.scheduler.moves import MoveTracker
 from muster_protocol.scheduler.outcome import Outcome
@@ -224,7 +225,7 @@ class Director:
         changes += self._pins(stored, decision)
         checks = {**dict.fromkeys(self._endangered(stored, now), now), **decision.checks}
         self._checks.update(checks, stored, self._survey.open_workers(stored).values(), now=now)
-        changes += decision.changes + updates + stale_updates(stored)
+        changes += decision.changes + updates + stale_updates(stored) + stale_jobs(stored)
         return [
             replace(each, signals=deduplicated(each.signals, classes, now=now)) for each in changes
         ]

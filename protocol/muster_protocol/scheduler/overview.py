@@ -98,6 +98,14 @@ class InstanceView(msgspec.Struct, frozen=True, array_like=True):
         return Down.of(self.reason, for_s, has_failed=has_failed(program, self.allocation))
 
 
+class JobView(msgspec.Struct, frozen=True, array_like=True):
+    """A member with a schedule, as a job. `instance` has the name and the epoch of its group."""
+
+    member: str
+    program: Program
+    instance: InstanceView
+
+
 class ChoiceView(msgspec.Struct, frozen=True):
     """A `Choice`, as it is sent."""
 
@@ -277,9 +285,18 @@ class Overview(msgspec.Struct, frozen=True, array_like=True, tag=5):
     proxies: Proxies = Proxies()
     are_fronts_up: bool = False
     """For `OverviewRequest.routes`: a front serves, so the issuer may order certificates."""
+    jobs: tuple[JobView, ...] = ()
 
 
 OVERVIEWS: Final[Decoder[Overview]] = Decoder(Overview)
+
+
+def with_member_jobs(overview: Overview) -> Overview:
+    """Add each member with a schedule as a program, with the name GROUP/MEMBER."""
+    jobs = {f"{each.instance.name}/{each.member}": each for each in overview.jobs}
+    instances = (replace(each.instance, name=name) for name, each in jobs.items())
+    programs = overview.programs | {name: each.program for name, each in jobs.items()}
+    return replace(overview, programs=programs, instances=(*overview.instances, *instances))
 
 
 def program_conditions(overview: Overview, wall: float) -> dict[str, Condition]:

@@ -23,6 +23,7 @@ from muster_protocol.scheduler.host_notes import (
 from muster_protocol.scheduler.hosts import Hosts
 from muster_protocol.scheduler.images import Images
 from muster_protocol.scheduler.list_holders import ListHolders
+from muster_protocol.scheduler.member_runs import job_views
 from muster_protocol.scheduler.names import named_programs
 from muster_protocol.scheduler.outcome import Outcome
 from muster_protocol.scheduler.overview import (
@@ -128,6 +129,7 @@ class Overviews(msgspec.Struct, frozen=True):
             proxies=proxies_of(stored),
             leases=tuple(self._lease(session, stored, now) for session in stored.sessions),
             pause=stored.pause,
+            jobs=tuple(job_views(stored, states, notes, outcome.wall)),
             former_hosts=outcome.former_hosts,
         )
 

@@ -32,6 +32,7 @@ from muster_protocol.scheduler.decision import Decision
 from muster_protocol.scheduler.gpu_queue import GpuQueue
 from muster_protocol.scheduler.gpus import is_busy
 from muster_protocol.scheduler.kinds import kind_of
+from muster_protocol.scheduler.member_runs import decide_runs, why_run_goes_first
 from muster_protocol.scheduler.member_updates import MemberUpdate, update_of
 from muster_protocol.scheduler.placement import Choice, is_awaited, is_refusal
 from muster_protocol.scheduler.stored import InstanceKey
@@ -93,6 +94,7 @@ class Plan:
             else:
                 self._reconcile_free(instance)
         self._keep_stand_ins()
+        decide_runs(self._decision, self.updates)
 
     def _keep_stand_ins(self) -> None:
         decision = self._decision
@@ -236,6 +238,8 @@ class Plan:
             instance, allocation
         ):
             reason = decision.lists.why_not_move(instance[0])
+        if not reason and instance not in decision.previous_leaving:
+            reason = why_run_goes_first(decision, instance)
         if reason:
             decision.notes[instance] = reason
         return not reason
@@ -261,7 +265,10 @@ class Plan:
             return False
         if own.why_not:  # another host was faster, for example with the image
             decision.notes[instance] = own.why_not
-        elif reason := self._why_still_listed(instance[0], own.node):
+        elif reason := (
+            self._why_still_listed(instance[0], own.node)
+            or why_run_goes_first(decision, instance, update.members)
+        ):
             decision.notes[instance] = reason
         else:
             self.updates[instance] = update

@@ -35,6 +35,7 @@ from muster_protocol.scheduler.overview import (
     Overview,
     final_snapshot_note,
     unfenced,
+    with_member_jobs,
 )
 from muster_protocol.scheduler.progress_notes import reworded
 from muster_protocol.scheduler.rollout import MIN_HEALTHY_S
@@ -78,6 +79,7 @@ def problems_of_programs(
 
     if overview.is_held and overview.programs:
         return [_of_hold(overview, names, wall)]
+    overview = with_member_jobs(overview)
     by_subject: dict[str, list[Problem]] = {}
     # A lost change is reported as long as the code runs, so it must hide no other problem.
     lost_changes: dict[str, list[Problem]] = {}

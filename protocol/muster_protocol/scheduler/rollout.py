@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from muster_protocol.programs.conditions import Starting, condition_of, serves
 from muster_protocol.programs.exchange import InstanceState, MemberPhase
+from muster_protocol.programs.member_jobs import last_started
 from muster_protocol.programs.reasons import Plain
 from muster_protocol.programs.records import Allocation, Program, Task
 from muster_protocol.programs.workloads import is_agent
@@ -163,7 +164,7 @@ def proven_s(program: Program, state: InstanceState) -> float:
     count: a group may spend a minute on a migration before its application runs for the first
     time. The worker itself waits for a member that restarts alone."""
     task = program.task
-    last = task.members[-1] if task.members else task
+    last = task.members[last_started(task)] if task.members else task
     if state.updated_s:
         return state.age_s - state.updated_s
     is_checked = _has_own_check(last) or is_agent(last) or last.restarts_alone or last.once

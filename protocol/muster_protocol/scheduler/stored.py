@@ -23,6 +23,7 @@ from msgspec.structs import replace
 
 from muster_protocol.errors import Refused, RemoteError
 from muster_protocol.programs.listings import LISTED, LISTED_RECORDS, ListedPorts
+from muster_protocol.programs.member_jobs import MEMBER_JOBS, RUNS, MemberJob
 from muster_protocol.programs.records import (
     ALLOCATIONS,
     CLUSTER,
@@ -57,7 +58,12 @@ from muster_protocol.store.listing import items as items
 InstanceKey = tuple[str, str]
 """An instance of a program: the program's name, and its slot."""
 
-_DECODERS: Final = {**DECODERS, ROLLOUTS: ROLLOUT_RECORDS, LISTED: LISTED_RECORDS}
+_DECODERS: Final = {
+    **DECODERS,
+    ROLLOUTS: ROLLOUT_RECORDS,
+    LISTED: LISTED_RECORDS,
+    RUNS: MEMBER_JOBS,
+}
 
 
 class StoredPrograms(msgspec.Struct, frozen=True):
@@ -88,6 +94,8 @@ class StoredPrograms(msgspec.Struct, frozen=True):
     listed: Mapping[str, StoredRecord[ListedPorts]] = {}
     former_sessions: Mapping[str, StoredRecord[WorkerSession]] = {}
     pause: StoredRecord[Pause] | None = None
+    jobs: Mapping[tuple[str, str], StoredRecord[MemberJob]] = {}
+    """By group and member."""
 
     @property
     def is_held(self) -> bool:
@@ -166,6 +174,7 @@ class StoredReader:
             earlier=listings[UNDO].entries,
             data=listings[DATA].entries,
             fences=listings[FENCES].entries,
+            jobs=listings[RUNS].entries,
             listed=listings[LISTED].entries,
             rollouts=listings[ROLLOUTS].entries,
             former_sessions=listings[FORMER_SESSIONS].entries,
@@ -217,7 +226,7 @@ def _text(result: StoreResult) -> tuple[int, str]:
 def _key(prefix: str, stored_key: str) -> str | InstanceKey:
     rest = stored_key.removeprefix(prefix)
     name, _, slot = rest.partition("/")
-    return (name, slot) if prefix in (ALLOCATIONS, MOVES, UPDATES) else rest
+    return (name, slot) if prefix in (ALLOCATIONS, MOVES, UPDATES, RUNS) else rest
 
 
 class PendingPrograms:
@@ -248,6 +257,7 @@ class PendingPrograms:
         # Another program may have the same address. Replicas of volumes change all the time.
         tasks = ((name, each.record.task) for name, each in stored.programs.items())
         names.update((name, None) for name, task in tasks if task.address or task.data)
+        names.update((name, None) for name, _ in stored.jobs)  # their runs come due
         if not names:
             return replace(stored, programs={}, allocations={}, moves={})
         return replace(

@@ -21,6 +21,7 @@ from muster_protocol.programs.exchange import (
     DataOrder,
     Order,
     RunInstance,
+    RunOrder,
     StopInstance,
     digest_of,
 )
@@ -34,6 +35,7 @@ from muster_protocol.scheduler.checks import Checks, never_runs
 from muster_protocol.scheduler.held import is_superseded, may_stay
 from muster_protocol.scheduler.images import Images
 from muster_protocol.scheduler.list_holders import ListHolders
+from muster_protocol.scheduler.member_runs import run_orders
 from muster_protocol.scheduler.outcome import Outcome
 from muster_protocol.scheduler.stored import InstanceKey, StoredPrograms
 from muster_protocol.scheduler.survey import Survey
@@ -70,12 +72,15 @@ class Outline(msgspec.Struct, frozen=True):
     """With this, the worker hears at once of its terms, its extension and a pause."""
     has_side: bool
     """The orders of groups name their side members."""
+    runs: dict[int, dict[str, RunOrder]] = {}
+    """By the epoch of their group."""
 
     def digest(self) -> bytes:
         """The hash of all fields, in the form that release 0.5.0 hashes, too."""
         fields = msgspec.structs.asdict(self) | {"data": list(self.data.values())}
-        if not self.has_side:
-            del fields["has_side"]
+        for later in ("has_side", "runs"):
+            if not fields[later]:
+                del fields[later]
         return digest_of(list(fields.values()))
 
 
@@ -118,7 +123,10 @@ class Orders(msgspec.Struct, frozen=True):
         lookups = self.images.of(worker)
         has_side = features.SIDE_MEMBERS.in_cluster(self.cluster_version())
         has_side &= worker.renew.knows(features.SIDE_MEMBERS)
-        return Outline(assigned, unexpected, checked, data, sends, lookups, revision, has_side)
+        runs = run_orders(stored, session)
+        return Outline(
+            assigned, unexpected, checked, data, sends, lookups, revision, has_side, runs
+        )
 
     def _checked(
         self, name: str, entry: StoredRecord[Program], worker: ReportedWorker, host: str
@@ -138,6 +146,8 @@ class Orders(msgspec.Struct, frozen=True):
                 orders.append(StopInstance(*instance, row.epoch))
             else:
                 run = _run(instance, row, entry.record, outline.data.get(row.epoch))
+                if row.epoch in outline.runs:
+                    run = replace(run, runs=outline.runs[row.epoch])
                 order = run if row.epoch in states else _for_start(run, stored, self.lists)
                 orders.append(_with_side(order, entry.record) if outline.has_side else order)
         unexpected = (states[epoch] for epoch in outline.unexpected)

@@ -23,7 +23,7 @@ FULL: Final = "the store is full: it refuses new keys, programs, jobs and data o
 
 _OF_SCHEDULER: Final = (
     "\0places/", "\0sessions/", "\0drains/", "\0moves/", "\0data/", "\0removed/", "\0fences/",
-    "\0cluster", "\0resume", "\0restored", "\0rollouts/", "\0listed/",
+    "\0cluster", "\0resume", "\0restored", "\0rollouts/", "\0listed/", "\0runs/",
 )  # fmt: skip
 _OF_CLIENTS: Final = (
     "\0leases/", "\0leased/", "\0locks/", "\0alarms/", "\0silences/", "\0votes/", "\0access",

@@ -548,6 +548,9 @@ class WorkerMachine:
         if order.updates(instance.run.version):
             self._live.update(instance, replace(order, data=instance.run.data))
             self._effects.append(ReplaceMembers(instance.key, instance.run))
+        elif order.runs != instance.run.runs:  # such an order has neither task nor secrets
+            instance.run = replace(instance.run, runs=order.runs)
+            self._effects.append(ReplaceMembers(instance.key, instance.run))
 
     def _stop_epoch(self, order: StopInstance, now: float) -> None:
         instance = self.instances.get(order.epoch)

@@ -94,6 +94,7 @@ class TrackedInstance(msgspec.Struct):
             cores=usage.cores,
             version=self.described.version or run.version,
             members=members,
+            runs=self.described.runs,
             group_digest=run.digests.group if run.digests is not None and members else b"",
             updated_s=self.updated_s,
             lacks_check=not self.described.has_check

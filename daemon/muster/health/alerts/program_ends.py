@@ -17,6 +17,7 @@ from muster_protocol.base.wire.membership import MemberState
 from muster_protocol.errors import MusterError
 from muster_protocol.health.problems import HOST_DOWN_KEYS, LINES_MAX, Notice, ended, program_of
 from muster_protocol.programs.conditions import Serving, serves
+from muster_protocol.programs.member_jobs import MEMBER_JOBS, RUNS, MemberJob, as_program, jobs_of
 from muster_protocol.programs.records import (
     ALLOCATIONS,
     DECODERS,
@@ -43,10 +44,21 @@ Read = Callable[[Operation], StoreResult]
 
 
 def read_program(read: Read, name: str) -> Program | None:
-    """The record of a program. None if it was removed."""
+    """The record of a program, or of the job GROUP/MEMBER. None if it was removed."""
+    if "/" in name:
+        owner, _, member = name.partition("/")
+        group = read_program(read, owner)
+        task = jobs_of(group.task).get(member) if group is not None else None
+        return as_program(group, task, _read_job(read, name)) if group and task else None
     result = read(Get(PROGRAMS + name))
     entry = result.entry if isinstance(result, Done) else None
     return DECODERS[PROGRAMS].decode(entry.value) if entry is not None else None
+
+
+def _read_job(read: Read, name: str) -> MemberJob:
+    result = read(Get(RUNS + name))
+    entry = result.entry if isinstance(result, Done) else None
+    return MEMBER_JOBS.decode(entry.value) if entry is not None else MemberJob()
 
 
 async def with_ends(news: Sequence[Notice], node: HealthContext, read: Read) -> list[Notice]:
@@ -68,6 +80,11 @@ async def _with_end(news: Notice, node: HealthContext, read: Read, deadline: flo
         entry.key.rpartition("/")[2]: DECODERS[ALLOCATIONS].decode(entry.value)
         for entry in items(read, allocation_key(name, ""))
     }
+    since = 0.0
+    if "/" in name:
+        job = _read_job(read, name)
+        allocations = {"0": job.allocation}
+        since = job.began_wall
     if news.kind == "over":
         works = serves(node.program_conditions.get(name, Serving())) and all(
             _works(program, allocation, news.problem.since) for allocation in allocations.values()
@@ -89,7 +106,7 @@ async def _with_end(news: Notice, node: HealthContext, read: Read, deadline: flo
     lines = list[str]()
     missing = f"{host} does not answer"
     with node.clock.move_on_at(deadline), suppress(MusterError):  # the message says so
-        lines = await _last_lines(node, name, slot, end)
+        lines = await _last_lines(node, name, slot, end, since)
         missing = ""
     if program.task.units and not lines:  # the journal may have lines that the worker lacks
         journal = " ".join(f"-u {unit}" for unit in program.task.units)
@@ -113,13 +130,18 @@ def _works(program: Program, allocation: Allocation, since: float) -> bool:
     return not has_failed(program, allocation)
 
 
-async def _last_lines(node: HealthContext, name: str, slot: str, end: InstanceEnd) -> list[str]:
+async def _last_lines(
+    node: HealthContext, name: str, slot: str, end: InstanceEnd, since: float
+) -> list[str]:
     """Errors: as `WorkerLink.logs`."""
     hosting = node.worker_link()
     if hosting is None:
         return []
     # The worker's own notes are among the lines, and perhaps those of the next start.
-    request = LogsWanted(name, slot, last=5 * LINES_MAX)
+    name, _, member = name.partition("/")
+    prefix = f"{member}: " if member else ""
+    request = LogsWanted(name, slot, 5 * LINES_MAX, since, containing=prefix)
     async with aclosing(hosting.logs(NodeId(end.node), request)) as log:
         lines = [line async for line in log if line.epoch == end.epoch and not line.is_note]
-    return [unlabelled(line).text for line in lines[-LINES_MAX:]]
+    lines = [line for line in lines if line.text.startswith(prefix)]
+    return [unlabelled(line).text.removeprefix(prefix) for line in lines[-LINES_MAX:]]

@@ -33,6 +33,7 @@ from muster_protocol.health.problems import (
     silence_of,
 )
 from muster_protocol.health.signs import VITAL_SIGNS
+from muster_protocol.programs.member_jobs import RUNS
 from muster_protocol.programs.records import PROGRAMS
 from muster_protocol.units import rounded_duration
 
@@ -116,7 +117,8 @@ class AlertHandlers(Handlers[HealthHandlerContext]):
             )
         silence = Silence(self._clock.wall() + params.for_s, params.reason)
         is_known = what in self._node.names().values() or what.partition(":")[0] in VITAL_SIGNS
-        if not is_known and await records.read(PROGRAMS + what) is None:
+        key = (RUNS if "/" in what else PROGRAMS) + what
+        if not is_known and await records.read(key) is None:
             problem_records = await self._records(records)
             if not any(
                 silence_of(record.problem, {what: silence}, wall=0.0) for record in problem_records

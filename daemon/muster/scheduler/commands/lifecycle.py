@@ -28,6 +28,7 @@ START_EXAMPLES = """
 muster start web             # returns when it runs
 muster start import          # a job: prints its output; its exit code
 muster start backup          # a program with a schedule: one run now
+muster start shop/dump       # the same for a member of a group
 """
 
 RESTART_EXAMPLES = """
@@ -81,6 +82,9 @@ def _begin(
             return _restart_member(context, *name.split("/", 1))
         context.require(method, name)
         programs = context.client.programs
+        if "/" in name:
+            context.show(programs.start(name), render.done)
+            return Exit.OK
         rows = programs.list(name).programs
         done = programs.restart(name) if method == "programs.restart" else programs.start(name)
         program = rows[0].program if rows else None

@@ -105,7 +105,8 @@ def _explain_arguments(parser: Parser) -> None:
 
 
 def _explain(args: argparse.Namespace, context: Context) -> int:
-    context.show(context.client.programs.explain(args.name), views.explain)
+    name = args.name.partition("/")[0]  # a member runs where its group does
+    context.show(context.client.programs.explain(name), views.explain)
     return Exit.OK
 
 
@@ -117,6 +118,7 @@ muster logs -f web             # and new ones, also when the program moves
 muster logs web --since 1h -n 1000
 muster logs -q web             # without time, host, key and call
 muster logs shop/db            # of one member of a group
+muster logs web --failed       # the last lines of its newest failure, even if that host is dead
 muster logs cart/anna          # of an agent with a key, and of the others in its shard
 muster logs --call 5f0c2a9be1d47733  # one call to an agent, and all that followed from it
 """
@@ -149,6 +151,9 @@ def _logs_arguments(parser: Parser) -> None:
         "--instance", "--copy", metavar="I", default="", help="only this instance; see muster ps"
     )
     parser.add_argument("-q", "--quiet", action="store_true", help="only what the program wrote")
+    parser.add_argument(
+        "--failed", action="store_true", help="only the stored last lines of the newest failure"
+    )
     parser.epilog = LOGS_HELP
 
 
@@ -194,6 +199,8 @@ def _is_member(context: Context, name: str, key: str) -> bool:
 def _logs(args: argparse.Namespace, context: Context) -> int:
     from muster.client.errors import NotFound
 
+    if args.failed and (args.follow or args.call is not None):
+        raise UsageError("--failed cannot be combined with --follow or --call")
     if args.call is not None:
         return _call_logs(args, context)
     if args.name is None:
@@ -220,6 +227,7 @@ def _logs(args: argparse.Namespace, context: Context) -> int:
         "since": args.since,
         "quiet": args.quiet,
         **({"member": member} if member else {}),
+        **({"failed": True} if args.failed else {}),
     }
     if args.follow:
         from muster.control.cli.failover import resumed
@@ -229,8 +237,11 @@ def _logs(args: argparse.Namespace, context: Context) -> int:
         follow(context, resumed(context, FollowedLogs(context, params).items), view)
     has_lines = False
     for item in context.requests.programs_logs(**params):
-        has_lines = has_lines or not item.is_note
+        has_lines = has_lines or args.failed or not item.is_note
         context.show_item(item, view)
+    if args.failed and not has_lines:
+        path = f"{name}/{key}" if key else name
+        raise NotFound(f"no lines of such a failure of {path} are stored", f"muster logs {path}")
     if args.instance and not has_lines:
         (row,) = listed(context, args.name).programs
         # A class names none.

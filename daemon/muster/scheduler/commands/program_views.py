@@ -87,7 +87,8 @@ def programs(result: ProgramsResult) -> list[Block]:
     has_many = any(
         len({_slot(row, instance) for instance in row.copies}) > 1 for row in result.programs
     )
-    rows = [line for row in result.programs for line in _lines(row, has_many=has_many)]
+    shown = [each for row in result.programs for each in (row, *row.jobs)]
+    rows = [line for row in shown for line in _lines(row, has_many=has_many)]
     instance_heading = ["INSTANCE"] if has_many else []
     table = Table(["NAME", *instance_heading, "STATE", "NODE", "FOR", "PROGRAM", "NOTE"], rows)
     notes = (

@@ -113,6 +113,12 @@ def activity_of(row: ProgramRow, instance: InstanceRow) -> Activity | None:
 def _noted(row: ProgramRow, instance: InstanceRow) -> Activity | None:
     """The activity that the note of an instance reports."""
     name = row.name
+    if code_of(instance.reason) is Code.AWAITS_RUN:
+        # A run that takes longer than the time until the next one may have hung.
+        is_late = any(job.state == "running" and job.next_wall is None for job in row.jobs)
+        return Activity(
+            name=name, text=instance.note, timeout_s=WORK_TIMEOUT_S if is_late else math.inf
+        )
     is_in_image = row.program is not None and row.program.image_rules is not None
     size = instance.volume_bytes
     step = step_of(instance.reason, pulling=instance.pulling, size_bytes=size)

@@ -226,7 +226,8 @@ def until_gone(context: Context, name: str) -> None:
     """Wait until no host has an instance of this program."""
 
     def classify(result: ProgramsResult) -> Progress:
-        return "busy" if any(instance.node for _, instance in instances_of(result)) else "done"
+        rows = (each for row in result.programs for each in (row, *row.jobs) if each.name == name)
+        return "busy" if any(instance.node for row in rows for instance in row.copies) else "done"
 
     until(context, classify, name)
 

@@ -2,7 +2,8 @@
 
 Each host keeps the output of its instances, and deletes the oldest lines. So a program that has
 moved has lines on several hosts, and a reader gets them in the order of their times. This also
-works without a quorum, because users then want to know why a program ended.
+works without a quorum, because users then want to know why a program ended. For a host that sends
+nothing, the last lines of its failures come from the store.
 
 A removed program leaves its lines behind. They are shown until there is another program of the same
 name.
@@ -11,18 +12,20 @@ name.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import aclosing
+from collections.abc import AsyncGenerator, Awaitable, Callable, Container
+from contextlib import aclosing, suppress
 from typing import TYPE_CHECKING, Final
 
 import trio
 from msgspec.structs import replace
 
-from muster.store.handlers.stored_records import StoredRecords
+from muster.store.handlers.stored_records import StoredRecords, require_feature
 from muster_protocol.agents.log_labels import unlabelled
+from muster_protocol.base import features
 from muster_protocol.base.wire.membership import MemberState
 from muster_protocol.control.programs import ProgramLogItem, ProgramLogsParams
-from muster_protocol.errors import MusterError, Refused
+from muster_protocol.errors import MusterError, Refused, UsageError
+from muster_protocol.programs.last_lines import LAST_LINES_RECORDS, lines_key
 from muster_protocol.programs.members import find_member
 from muster_protocol.programs.records import DECODERS, PROGRAMS
 from muster_protocol.scheduler.stored import no_program
@@ -72,11 +75,44 @@ class ProgramLogs:
         async with trio.open_nursery() as nursery:
             for node in self._nodes():
                 nursery.start_soon(self._read_newest, node, collected)
+        if self._first_epoch:  # the store has just answered
+            with suppress(Refused):  # the hosts' lines need no quorum
+                collected += await self._stored(but=self._newest)
         lines = sorted((item for item in collected if item.epoch), key=lambda item: item.wall)
         if not exists and not lines:
             raise no_program(params.name)
         missing = [item for item in collected if not item.epoch]
         return (lines[-params.last :] if params.last else []) + missing
+
+    async def of_failures(self) -> list[ProgramLogItem]:
+        """The stored last lines of the newest failures. Errors: Refused, UsageError."""
+        if self._params.follow:
+            raise UsageError("the lines of a failure are complete: leave out `follow`")
+        await require_feature(self._node, features.LAST_LINES, "keeping the lines of failures")
+        if not await self._find_declaration():
+            raise no_program(self._params.name)
+        return (await self._stored())[-self._params.last :] if self._params.last else []
+
+    async def _stored(self, but: Container[str] = ()) -> list[ProgramLogItem]:
+        """The wanted lines in the store, except those of these nodes. Errors: Refused."""
+        params = self._params
+        found = {}  # a member's line may also be in the record of its group
+        for entry in await StoredRecords(self._node).list_prefix(lines_key(params.name)):
+            record = LAST_LINES_RECORDS.decode(entry.value)
+            if record.node in but or params.copy not in ("", record.slot):
+                continue
+            for each in record.lines:
+                line = LogLine(each.wall, record.slot, record.epoch, each.text, each.is_note)
+                if each.wall >= params.since and (item := self._shown(record.node_name, line)):
+                    found[record.node, line] = item
+        return sorted(found.values(), key=lambda item: item.wall)
+
+    def _shown(self, host: str, line: LogLine) -> ProgramLogItem | None:
+        """A line as the client gets it; None if it is not wanted."""
+        is_dropped = (self._params.quiet and line.is_note) or line.epoch < self._first_epoch
+        if is_dropped or not line.text.startswith(self._prefix):
+            return None
+        return _item(host, unlabelled(replace(line, text=line.text.removeprefix(self._prefix))))
 
     async def search(self, text: str, silent: dict[NodeId, None]) -> list[ProgramLogItem]:
         """All lines that contain a text. `silent`: hosts that are not asked. Those that do not
@@ -200,11 +236,8 @@ class ProgramLogs:
                     sent += 1
                     self._newest[node] = line.wall
                     self._failures.pop(node, None)
-                    is_wanted = not (self._params.quiet and line.is_note)
-                    is_wanted &= line.text.startswith(self._prefix)
-                    if is_wanted and line.epoch >= self._first_epoch:
-                        line = replace(line, text=line.text.removeprefix(self._prefix))
-                        await on_item(_item(name, unlabelled(line)))
+                    if (item := self._shown(name, line)) is not None:
+                        await on_item(item)
         except Refused:
             pass  # this host runs no programs
         except MusterError as error:

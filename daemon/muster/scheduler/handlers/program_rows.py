@@ -26,6 +26,7 @@ from muster_protocol.errors import Refused
 from muster_protocol.programs.agent_names import SHARDS, shard_of
 from muster_protocol.programs.conditions import Down, health_note, program_condition
 from muster_protocol.programs.exchange import InstanceState, Phase
+from muster_protocol.programs.member_jobs import jobs_of
 from muster_protocol.programs.reasons import (
     LOADS,
     Code,
@@ -50,6 +51,7 @@ from muster_protocol.scheduler.overview import (
     choices_now,
     final_snapshot_note,
     gpus_in_use,
+    with_member_jobs,
 )
 from muster_protocol.scheduler.placement import NO_WORKER, Choice, is_refusal, mismatch, reasons
 from muster_protocol.types import NodeId
@@ -97,6 +99,8 @@ class ProgramRows:
     """The rows of one answer of the leader, with the names and addresses that this node knows."""
 
     def __init__(self, node: ProgramHandlerContext, overview: Overview) -> None:
+        self._listed = {*overview.programs, *(instance.name for instance in overview.instances)}
+        overview = with_member_jobs(overview)
         self._overview = overview
         self._instances: dict[str, list[InstanceView]] = collections.defaultdict(list)
         for instance in overview.instances:
@@ -113,15 +117,12 @@ class ProgramRows:
     def result(self, only: str = "") -> ProgramsResult:
         """All programs and hosts, or `only` one program, or the instance with one agent of it."""
         only, _, key = only.partition("/")
-        names = {
-            *self._overview.programs,
-            *(instance.name for instance in self._overview.instances),
-        }
+        names = sorted(self._listed)
         return ProgramsResult(
             is_held=self._overview.is_held,
             is_store_full=self._overview.is_store_full,
             former_hosts=sorted(map(self._name, self._overview.former_hosts)),
-            programs=[self.program(name, key) for name in sorted(names) if only in ("", name)],
+            programs=[self.program(name, key) for name in names if only in ("", name)],
             hosts=[
                 self._host_row(host)
                 for host in sorted(self._overview.hosts, key=lambda host: self._name(host.node))
@@ -236,6 +237,7 @@ class ProgramRows:
                 # `next_run` has a cache, so ask for whole minutes.
                 minute = (self._wall - late_s) // 60 * 60 + late_s
                 next_wall = next_run(program.cron, program.zone, after=minute, delay_s=late_s)
+        jobs = [f"{name}/{member}" for member in jobs_of(program.task)] if program else []
         return ProgramRow(
             name=name,
             state=min(
@@ -249,6 +251,7 @@ class ProgramRows:
             next_wall=next_wall,
             rollout=self._rollout(name),
             targets=self._targets(name, program) if program and program.targets else [],
+            jobs=[self.program(each) for each in jobs if each in self._overview.programs],
         )
 
     def _targets(self, name: str, program: Program) -> list[TargetRow]:

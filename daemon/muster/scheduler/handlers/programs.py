@@ -18,6 +18,7 @@ from muster.control.requests import Caller
 from muster.scheduler.handlers.call_logs import call_logs
 from muster.scheduler.handlers.images import restart_with_moved_tags
 from muster.scheduler.handlers.leader import OVERVIEW_TIMEOUT_S, LeaderHandlers
+from muster.scheduler.handlers.member_jobs import change_job, read_job
 from muster.scheduler.handlers.moves import moves_result
 from muster.scheduler.handlers.program_logs import ProgramLogs
 from muster.scheduler.handlers.program_rows import ProgramRows, instances_here, worker_link_of
@@ -45,6 +46,8 @@ from muster_protocol.membership.member import resolve_member
 from muster_protocol.programs import declare, fronts, members
 from muster_protocol.programs.exchange import Phase
 from muster_protocol.programs.history import history_key
+from muster_protocol.programs.last_lines import lines_key
+from muster_protocol.programs.member_jobs import job_key
 from muster_protocol.programs.pools import is_pool_queue, queue_name
 from muster_protocol.programs.reasons import Code, code_of
 from muster_protocol.programs.records import (
@@ -126,7 +129,7 @@ class ProgramHandlers(LeaderHandlers):
         self, params: p.ProgramLogsParams, _caller: Caller
     ) -> AsyncGenerator[p.ProgramLogItem]:
         logs = ProgramLogs(self._node, worker_link_of(self._node).logs, params)
-        for item in await logs.past():
+        for item in await (logs.of_failures() if params.failed else logs.past()):
             yield item
         if params.follow:
             async for item in logs.new(self._nursery):
@@ -235,6 +238,9 @@ class ProgramHandlers(LeaderHandlers):
         return found
 
     async def _allocations(self, name: str) -> list[Allocation]:
+        if "/" in name:
+            _, job = await read_job(StoredRecords(self._node), name)
+            return [job.allocation]
         allocations = await StoredRecords(self._node).list_prefix(allocation_key(name, ""))
         return [DECODERS[ALLOCATIONS].decode(allocation.value) for allocation in allocations]
 
@@ -258,6 +264,9 @@ class ProgramHandlers(LeaderHandlers):
         name = params.name
         records = StoredRecords(self._node)
         self._audit.command(caller, command, {"program": name, **details})
+        if "/" in name:
+            await change_job(records, name, change)
+            return DoneResult(message=f"{name} {command}s")
         while True:
             revision, before = await _read(records, name)
             if before is None:
@@ -284,7 +293,7 @@ class ProgramHandlers(LeaderHandlers):
         await versions.read()
         await remember_volume(records, name, versions.allocations[0] if versions.is_gated else None)
         was_there = await records.write(PROGRAMS + name, None)
-        for prefix in (secret_key(name, ""), history_key(name)):
+        for prefix in (secret_key(name, ""), history_key(name), job_key(name, ""), lines_key(name)):
             for item in await records.list_prefix(prefix):
                 await records.write(item.key, None)
         for prefix in (STATES, BEFORE, UNDO, WITHDRAWN, APART, DATA, ROLLOUTS, RESTORING):

@@ -16,7 +16,10 @@ it. It only fails a group that cannot come up, because a later member waits for 
 The group then goes on without it.
 
 **A new version** stops the members that differ in reverse order, and then starts the missing ones
-in order. The others run on.
+in order. The others run on. They also do if a new migration fails: the members after it then wait
+for the next version, which runs it again.
+
+**Members with a schedule** are not part of this sequence (`jobs`). Their runs stop first.
 
 **At the end of the lease** all are killed at once, because there is no time for a sequence. Only
 the mounts wait for a moment: what still runs could otherwise write below their empty directories.
@@ -34,6 +37,7 @@ from msgspec.structs import replace
 from muster.base.process_tree import Source
 from muster.base.world import Clock
 from muster.volumes.freeze import thaw
+from muster.worker.groups.jobs import Jobs
 from muster.worker.groups.member import Member, Shared, digest_in, waiting_state
 from muster.worker.instances import ExitStatus
 from muster_protocol.backoff import ExponentialBackoff
@@ -44,6 +48,7 @@ from muster_protocol.programs.exchange import (
     MemberPhase,
     RunInstance,
 )
+from muster_protocol.programs.member_jobs import started_names
 from muster_protocol.programs.members import is_up_despite_problem
 from muster_protocol.programs.reasons import Code, Plain, Reason, prefixed
 from muster_protocol.programs.records import Allocation, InstanceEnd, Program, Task
@@ -103,6 +108,14 @@ class Group:
         self._must_stop = trio.Event()
         self._must_die = trio.Event()
         self._status = ExitStatus(0)
+        self._jobs = Jobs(
+            shared=shared,
+            clock=clock,
+            run_member=run_member,
+            stop_member=self._stop,
+            note=note,
+            on_change=self._changed,
+        )
 
     @property
     def problem(self) -> Reason:
@@ -113,7 +126,10 @@ class Group:
     @property
     def members(self) -> list[Member]:
         """The members that have begun to start, and have not ended."""
-        return [each for each in self._members.values() if not each.has_ended.is_set()]
+        return [each for each in self._with_jobs() if not each.has_ended.is_set()]
+
+    def _with_jobs(self) -> list[Member]:
+        return [*self._members.values(), *self._jobs.running.values()]
 
     @property
     def source(self) -> Source | None:
@@ -132,10 +148,13 @@ class Group:
         self._must_die.set()
 
     def update(self, run: RunInstance) -> None:
-        """Replace the members that differ from this order."""
+        """Replace the members that differ from this order, and follow its runs."""
+        is_new = run.version != self._run.version
         self._run = run
         for member in self._members.values():
             member.is_outdated |= member.digest != digest_in(run, member.name)
+            if member.run.task.is_migration and member.outcome is MemberPhase.FAILED:
+                member.is_outdated |= is_new
         self._changed()
 
     async def wait(self) -> ExitStatus:
@@ -143,20 +162,23 @@ class Group:
             self._nursery.start_soon(self._kill_all)
             while not self._must_stop.is_set():
                 self._has_changed = trio.Event()
+                self._jobs.follow(self._run, self._nursery)
                 if outdated := [each for each in self._members.values() if each.is_outdated]:
                     await self._remove(outdated[-1])
                 else:
                     self._start_next()
                 await self._has_changed.wait()
-            for member in reversed(self._members.values()):
+            for member in reversed(self._with_jobs()):
                 await self._stop(member)
             self._nursery.cancel_scope.cancel()
         return self._status
 
     def _start_next(self) -> None:
         """Start the first missing member, if those before it allow that."""
-        names = self._run.task.member_names
+        names = started_names(self._run.task)
         for name in names:
+            if name in self._jobs.running:  # it has had a schedule, and its last run is stopping
+                break
             if name not in self._members:
                 member = self._new_member(name)
                 member.is_replacement = self._run.version != self._first_version
@@ -189,7 +211,7 @@ class Group:
         self._has_changed.set()
         run = self._run
         wanted = dict(zip(run.task.member_names, run.task.members, strict=True))
-        states = {name: waiting_state(run, name, task) for name, task in wanted.items()}
+        states = {name: waiting_state(run, name, wanted[name]) for name in started_names(run.task)}
         states |= {name: each.state for name, each in self._members.items()}
         members = tuple(
             replace(
@@ -202,7 +224,7 @@ class Group:
         )
         tasks = wanted | {name: each.run.task for name, each in self._members.items()}
         has_check = any(task.health for task in tasks.values())
-        described = Described(run.epoch, run.version, members, has_check)
+        described = Described(run.epoch, run.version, members, has_check, self._jobs.reports(run))
         if described != self._described:
             self._described = described
             self._describe(described)
@@ -247,7 +269,9 @@ class Group:
         if self.is_up.is_set() or self.problem:  # without a problem, the group would count as up
             self._report(HealthChecked(self._run.epoch, self.problem, may_go_on=True))
         task = self._run.task
-        needed = [self._members.get(name) for name in task.member_names if not self._is_side(name)]
+        needed = [
+            self._members.get(name) for name in started_names(task) if not self._is_side(name)
+        ]
         are_up = all(each and each.is_up and not each.is_outdated for each in needed)
         has_problem = any(each and each.problem and not each.outcome for each in needed)
         is_troubled = has_problem and not is_up_despite_problem(task)
@@ -291,13 +315,20 @@ class Group:
         """Let the group go on without a member that has ended. False if it cannot do that."""
         task = member.run.task
         has_failed = bool(status.code or status.why)
+        if has_failed and task.is_migration and self.is_up.is_set():
+            self._note(f"{member.name}: {status.ending}, so the members after it do not start")
+            member.outcome = MemberPhase.FAILED
+            member.problem = Plain(status.ending)
+            self._endings[member.name] = status.ending
+            self._report_health()
+            return True
         if task.restart != "no" and (has_failed or not (task.once or task.restart)):
             return False
-        self._note(f"{member.name}: {_ending(status)}")
+        self._note(f"{member.name}: {status.ending}")
         member.outcome = MemberPhase.FAILED if has_failed else MemberPhase.DONE
         if has_failed:
-            self._endings[member.name] = _ending(status)
-        self._set_up(member, _ending(status) if has_failed else "")
+            self._endings[member.name] = status.ending
+        self._set_up(member, status.ending if has_failed else "")
         return True
 
     def _is_side(self, name: str) -> bool:
@@ -305,7 +336,7 @@ class Group:
 
     def _is_excused(self, member: Member) -> bool:
         """Whether an earlier member is not up, and may be the cause of this one's failure."""
-        names = self._run.task.member_names
+        names = started_names(self._run.task)
         earlier = (self._members.get(name) for name in names[: names.index(member.name)])
         return not all(each and (each.is_up or self._is_side(each.name)) for each in earlier)
 
@@ -335,10 +366,10 @@ class Group:
     async def _restart(self, member: Member, status: ExitStatus) -> bool:
         """Wait for the backoff, and prepare the next start. Returns False if there is none."""
         self._restarts[member.name] += 1
-        self._endings[member.name] = _ending(status)
+        self._endings[member.name] = status.ending
         backoff_s = ExponentialBackoff(1.0, BACKOFF_S_MAX).delay_s(member.failures - 1)
-        self._note(f"{member.name}: {_ending(status)}; it starts again in {backoff_s:.0f} s")
-        self._set_problem(member, say(Code.MEMBER_RESTARTS, ending=_ending(status)))
+        self._note(f"{member.name}: {status.ending}; it starts again in {backoff_s:.0f} s")
+        self._set_problem(member, say(Code.MEMBER_RESTARTS, ending=status.ending))
         with self._clock.move_on_after(backoff_s):
             await self._must_stop.wait()
         if self._must_stop.is_set() or member.is_outdated:
@@ -360,7 +391,7 @@ class Group:
             reason = f"{name} has failed" if task.once else f"{name} has ended"
         if status.why:
             reason = f"{reason if task.restarts_alone else name}: {status.why}"
-        self._note(f"{name}: {_ending(status)}, so the group stops")
+        self._note(f"{name}: {status.ending}, so the group stops")
         self._blame(member, replace(status, why=reason))
         self.ask_to_stop()
 
@@ -379,7 +410,7 @@ class Group:
     async def _kill_all(self) -> None:
         await self._must_die.wait()
         mounts = [member for member in self._members.values() if member.run.task.is_mount]
-        others = [member for member in self._members.values() if member not in mounts]
+        others = [member for member in self._with_jobs() if member not in mounts]
         for member in others:
             member.kill()
         with self._clock.move_on_after(MOUNTS_WAIT_S):
@@ -396,7 +427,3 @@ def _count_failure(task: Task, failures: int, status: ExitStatus, lived_s: float
     """The failures of a member in a row, by the leader's rule for an instance."""
     ended = InstanceEnd(node="", epoch=0, code=status.code, why=str(status.why))
     return freed(Program(task=task), Allocation(failures=failures), ended, lived_s=lived_s).failures
-
-
-def _ending(status: ExitStatus) -> str:
-    return f"ended with {status.how}: {status.why}" if status.why else f"ended with {status.how}"

@@ -46,6 +46,8 @@ class Member(OrderedInstance):
         report: Callable[[Member, HealthChecked | Killed], object],
     ) -> None:
         task = group.task.member(group.task.member_names.index(name))
+        if task.schedule is not None:
+            task = replace(task, once=True)
         if task.container is None:
             task = replace(task, environment={**task.environment, **shared.variables})
         if task.health is not None and task.restart == "no":  # its check only reports
@@ -74,7 +76,7 @@ class Member(OrderedInstance):
         self.outcome: MemberPhase | None = None
         """Set once it has ended for good."""
         self.failed_check: Reason = ""
-        """Why its health check ends it, if it restarts alone."""
+        """Why its health check ends it, if it restarts alone, or the time limit of its run."""
         self.is_outdated = False
         self.has_started = trio.Event()
         self.is_dead = trio.Event()

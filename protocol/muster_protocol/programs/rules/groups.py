@@ -6,12 +6,14 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from muster_protocol.programs.member_jobs import jobs_of, last_started
 from muster_protocol.programs.ports import published
 from muster_protocol.programs.records import Program, Task
 from muster_protocol.programs.rules.broken import broken_if, first_broken, first_reason, repeated
 from muster_protocol.programs.rules.containers import why_no_name, why_ports_collide
 from muster_protocol.programs.rules.paths import VOLUME_NAME, why_no_volume
 from muster_protocol.programs.rules.tasks import UNIT_FILE_FIELDS, why_no_task
+from muster_protocol.programs.schedule import why_never, why_no_step
 
 NOT_OF_A_MEMBER: Final = {
     "address": "address",
@@ -22,7 +24,6 @@ NOT_OF_A_MEMBER: Final = {
     "more_data": "data",
     "data_engine": "data-engine",
     "has_network": "network",
-    "limit_s": "time-limit",
     "start_within_s": "start-within",
     "like_cron": "like-cron",
     "may": "may",
@@ -41,7 +42,8 @@ def why_no_group(program: Program) -> str:
     fields = (*UNIT_FILE_FIELDS, "files")
     member_field = next((name for name in fields if name != "secrets" and getattr(task, name)), "")
     containers = [each.container for each in task.members if each.container is not None]
-    last = task.members[-1]
+    jobs = jobs_of(task)
+    last = task.members[last_started(task)]
     return (
         first_broken(
             (task.once, "a group runs all the time: declare a job as a program of its own"),
@@ -54,6 +56,18 @@ def why_no_group(program: Program) -> str:
             (
                 all(each.once for each in task.members),
                 "a group needs a member without `once`: declare a job as a program of its own",
+            ),
+            (
+                all(each.once or each.schedule for each in task.members),
+                "a group needs a member that keeps running: declare a job as a program of its own",
+            ),
+            (
+                jobs and task.may_overlap,
+                "a member with `cron` could run twice: leave out `everywhere` and `when-alone`",
+            ),
+            (
+                any(route.member in jobs for route in program.routes),
+                "a member with `cron` serves nobody: leave out its `route`",
             ),
             (task.has_network and not containers, "only containers join a group's `network`"),
             (
@@ -82,6 +96,8 @@ def why_member_only(task: Task) -> str:
         (task.restarts_alone, "restart"),
         (not task.awaits_health, "await-health"),
         (has_alias, "alias"),
+        (task.is_migration, "migration"),
+        (task.schedule, "schedule"),
     )
     return first_broken(
         (key, f"only a member of a group has `{key}`"),
@@ -117,6 +133,7 @@ def _why_no_member(task: Task) -> str:
             "a member is one command, or one systemd unit, or one container",
         ),
         (misplaced, f"a member cannot have `{misplaced}`"),
+        broken_if(_why_no_job(task)),
         broken_if(task.name and why_no_name(task.name, "name for a member")),
         (task.once and task.restarts_alone, "with `once`, it never restarts: leave out `restart`"),
         (
@@ -129,6 +146,25 @@ def _why_no_member(task: Task) -> str:
             "`await-health` is about a health check: name that as `health`",
         ),
     ) or why_no_task(task)
+
+
+def _why_no_job(member: Task) -> str:
+    schedule = member.schedule
+    if schedule is None:
+        return "a member cannot have `time-limit` without `cron`" if member.limit_s else ""
+    key = first_broken(
+        (member.is_migration, "migration"),
+        (member.once, "once"),
+        (member.restarts_alone, "restart"),
+        (member.health, "health"),
+        (member.container and member.container.publish, "port"),
+    )
+    return first_broken(
+        (key, f"with `cron`, it runs to its end at its times: leave out `{key}`"),
+        (member.is_mount, "a mount does not end by itself: leave out `cron`"),
+        (not member.name, "a member with `cron` needs a `name`"),
+        broken_if(why_no_step(schedule.cron) or why_never(schedule.cron, schedule.zone)),
+    )
 
 
 def _why_not_in(group: Task, member: Task) -> str:
