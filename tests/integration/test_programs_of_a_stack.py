@@ -18,7 +18,7 @@ pytestmark = [
 ]
 
 DB = "echo db >> $MUSTER_DATA/starts; exec sleep 600"
-DUMP = "cat $MUSTER_DATA/starts $CREDENTIALS_DIRECTORY/word; exit 3"
+DUMP = "cat $MUSTER_DATA/starts $MUSTER_SECRETS/word; exit 3"
 
 
 def test_a_release_spares_the_database_and_a_failed_dump_outlives_its_host(make_cluster, tmp_path):

@@ -23,11 +23,12 @@ from muster_protocol.programs.exchange import (
     CheckProgram,
     Phase,
     RunInstance,
+    RunOrder,
     StopInstance,
     WorkerRenewal,
 )
 from muster_protocol.programs.members import digests_of
-from muster_protocol.programs.records import ConfigFile, Container, Health, Program, Task
+from muster_protocol.programs.records import ConfigFile, Container, Health, Program, Schedule, Task
 from testkit.control_groups import delegated, remove
 
 pytestmark = [pytest.mark.integration, pytest.mark.thorough, pytest.mark.root]
@@ -321,6 +322,31 @@ def test_a_container_has_its_options_and_files(host: Host) -> None:
     leader.order(CheckProgram("shop", 2, greedy), RunInstance("shop", "0", 8, 2, greedy))
     assert leader.state(8, Phase.ENDED).why.startswith(refusal)
     assert leader.until(lambda renew: renew.fits).fits[0].why_not.startswith(refusal)
+
+
+def test_each_run_has_the_network_and_the_secrets_of_its_group(host: Host) -> None:
+    dump = "busybox wget -qO /dev/null http://db/busybox && cat /run/secrets/password"
+    members = (
+        member("db", "busybox httpd -h /bin; echo up; sleep 1000"),
+        member("dump", dump, schedule=Schedule(cron="0 3 * * *")),
+    )
+    task = Task(members=members, has_network=True, secrets=("password",))
+    leader = host.start()
+    leader.order(RunInstance("shop", "0", 7, 1, task, {"password": b"swordfish\n"}))
+    leader.until(lambda _: "db: up" in host.worker.output("shop"))
+    leader.state(7, Phase.RUNNING)
+
+    def exit_code(run: int) -> int | None:
+        leader.order(RunInstance("shop", "0", 7, 1, Task(), runs={"dump": RunOrder(run)}))
+        renew = leader.until(
+            lambda new: any(
+                each.run == run and each.code is not None for each in new.states[0].runs
+            )
+        )
+        return renew.states[0].runs[0].code
+
+    assert (exit_code(8), exit_code(9)) == (0, 0), host.worker.output("shop")
+    host.worker.wrote("shop", "dump: swordfish")
 
 
 def test_a_host_without_netavark_says_so(host: Host) -> None:

@@ -25,8 +25,6 @@ from muster_protocol.store.listing import items
 from muster_protocol.worker.messages import LogLine
 from testkit.program_cluster import ProgramsDaemon
 
-pytestmark = pytest.mark.usefixtures("autojump_clock")
-
 CRASH = InstanceState("web", "0", 900, Phase.ENDED, 1.0, code=3)
 
 
@@ -63,7 +61,7 @@ async def site(nursery):
     return await Site().begin(nursery)
 
 
-async def test_they_outlive_their_host_but_not_their_program(site):
+async def test_they_outlive_their_host_but_not_their_program(site, autojump_clock):
     await site.fail(CRASH, "out of memory")
     assert await site.texts() == ["out of memory"]
     site.down.add(site.node.me)
@@ -72,7 +70,7 @@ async def test_they_outlive_their_host_but_not_their_program(site):
     assert site.keys() == []
 
 
-async def test_a_crash_loop_writes_its_first_failure_and_later_its_newest(site):
+async def test_a_crash_loop_writes_its_first_failure_and_later_its_newest(site, autojump_clock):
     before = site.cluster.registry.revision
     for number in range(20):
         await site.fail(replace(CRASH, epoch=900 + number), str(number))
@@ -82,7 +80,7 @@ async def test_a_crash_loop_writes_its_first_failure_and_later_its_newest(site):
     assert site.cluster.registry.revision == before + 2
 
 
-async def test_they_wait_for_a_quorum(site):
+async def test_they_wait_for_a_quorum(site, autojump_clock):
     site.is_quorate = False
     await site.fail(CRASH, "secret")
     assert [each.fields for each in site.notices] == [{"program": "web", "reason": "no quorum"}]
@@ -91,21 +89,21 @@ async def test_they_wait_for_a_quorum(site):
     assert await site.texts(failed=True) == ["secret"]
 
 
-async def test_an_older_cluster_stores_none(site):
+async def test_an_older_cluster_stores_none(site, autojump_clock):
     site.node.cluster_version = lambda: 6
     await site.fail(CRASH, "x")
     assert site.keys() == []
 
 
 @pytest.mark.parametrize("once", [False, True])
-async def test_exit_code_0_is_a_failure_only_for_a_service(nursery, once):
+async def test_exit_code_0_is_a_failure_only_for_a_service(nursery, once, autojump_clock):
     site = await Site().begin(nursery, once=once)
     await site.fail(replace(CRASH, epoch=899, was_asked_to_stop=True), "stopped")
     await site.fail(replace(CRASH, code=0), "bye")
     assert await site.texts(failed=True) == ([] if once else ["bye"])
 
 
-async def test_each_member_has_its_own_lines(site):
+async def test_each_member_has_its_own_lines(site, autojump_clock):
     members = (MemberState("app", MemberPhase.WAITING, restarts=1),)
     runs = (MemberRun("dump", 5, 900.05, code=1),)
     state = replace(CRASH, phase=Phase.RUNNING, members=members, runs=runs)
@@ -113,7 +111,7 @@ async def test_each_member_has_its_own_lines(site):
     assert await site.texts(failed=True) == ["dump: full", "app: crash"]
 
 
-async def test_the_oldest_record_makes_way(site):
+async def test_the_oldest_record_makes_way(site, autojump_clock):
     keys = [last_lines.lines_key(f"old{number}") for number in range(last_lines.RECORDS_MAX)]
     for key in keys:
         site.cluster.change(Put(key, b""))

@@ -8,7 +8,16 @@ from msgspec.structs import replace
 from muster.health.alerts.program_ends import with_ends
 from muster.store.handlers.stored_records import StoredRecords
 from muster_protocol.health.problems import LINES_MAX, Notice, NoticeKind, Problem, compose
-from muster_protocol.programs.records import PROGRAMS, Program, Task, record_bytes
+from muster_protocol.programs.member_jobs import MemberJob, job_key
+from muster_protocol.programs.records import (
+    PROGRAMS,
+    Allocation,
+    InstanceEnd,
+    Program,
+    Schedule,
+    Task,
+    record_bytes,
+)
 from muster_protocol.types import Severity
 from muster_protocol.worker.messages import LogLine
 from testkit.program_cluster import ProgramsDaemon
@@ -41,6 +50,21 @@ async def test_a_failed_job_shows_its_exit_code_and_its_last_lines(daemon: Progr
         lines += [("backup", LogLine(0.0, "0", epoch, f"\x1b {n}")) for n in range(2 * LINES_MAX)]
     shown = [f"      {n}" for n in range(LINES_MAX, 2 * LINES_MAX)]
     assert (await alert_lines(daemon, "backup"))[1:] == [*end, *shown]
+
+
+async def test_a_failed_member_shows_the_lines_of_that_run(daemon: ProgramsDaemon) -> None:
+    dump = Task(name="dump", command=("dump",), schedule=Schedule(cron="0 3 * * *"))
+    ended = InstanceEnd(node=daemon.node.me, epoch=7, code=3)
+    job = MemberJob(allocation=Allocation(ended=ended), began_wall=2.0)
+    records = StoredRecords(daemon.node)
+    await records.write(PROGRAMS + "shop", record_bytes(Program(task=Task(members=(dump,)))))
+    await records.write(job_key("shop", "dump"), record_bytes(job))
+    texts = {1.0: "dump: yesterday", 2.0: "dump: disk full", 3.0: "db: fine"}
+    daemon.cluster.lines[daemon.node.me] = [
+        ("shop", LogLine(at, "0", 7, texts[at])) for at in texts
+    ]
+    end = ["  it ended on h0: exit code 3", "  its last lines:", "    disk full"]
+    assert (await alert_lines(daemon, "shop/dump"))[1:] == end
 
 
 async def test_a_host_that_does_not_answer_holds_up_no_message(daemon: ProgramsDaemon) -> None:

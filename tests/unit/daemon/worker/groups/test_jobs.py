@@ -11,8 +11,6 @@ from muster_protocol.programs.exchange import Killed, RunOrder
 from muster_protocol.programs.records import Schedule, Task
 from unit.daemon.worker.groups.test_group import Host, order
 
-pytestmark = pytest.mark.usefixtures("autojump_clock")
-
 DB = Task(name="db", command=("db",))
 DUMP = Task(name="dump", command=("dump",), schedule=Schedule(cron="0 3 * * *"), limit_s=100.0)
 MIGRATE = Task(name="migrate", command=("migrate",), once=True, is_migration=True)
@@ -47,14 +45,16 @@ async def host(nursery):
     return made
 
 
-async def test_a_new_migration_stops_only_the_members_after_it(host):
+async def test_a_new_migration_stops_only_the_members_after_it(host, autojump_clock):
     await update(host, RELEASE, 2)
     assert host.events == ["stop app", "app has ended", "start migrate"]
     await end(host, "migrate")
     assert host.events[3:] == ["migrate has ended", "start app"]
 
 
-async def test_a_failed_migration_leaves_the_database_running_until_the_next_version(host):
+async def test_a_failed_migration_leaves_the_database_running_until_the_next_version(
+    host, autojump_clock
+):
     await update(host, RELEASE, 2)
     await end(host, "migrate", 1)
     await update(host, RELEASE, 2, dump=RunOrder(5))
@@ -65,7 +65,7 @@ async def test_a_failed_migration_leaves_the_database_running_until_the_next_ver
     assert "stop db" not in host.events
 
 
-async def test_a_run_starts_once_and_does_not_fail_its_group(host):
+async def test_a_run_starts_once_and_does_not_fail_its_group(host, autojump_clock):
     await update(host, dump=RunOrder(5))
     await end(host, "dump", 3)
     await update(host)
@@ -74,7 +74,7 @@ async def test_a_run_starts_once_and_does_not_fail_its_group(host):
     assert (host.described[-1].runs[0].code, host.group.problem, host.ended) == (3, "", None)
 
 
-async def test_a_run_fails_at_its_time_limit(host):
+async def test_a_run_fails_at_its_time_limit(host, autojump_clock):
     await update(host, dump=RunOrder(5))
     host.running["dump"].ignores_stop = True
     await trio.sleep(110)
@@ -84,7 +84,7 @@ async def test_a_run_fails_at_its_time_limit(host):
 
 
 @pytest.mark.parametrize("has_started", [False, True])
-async def test_a_stopped_run_reports_its_end(host, has_started):
+async def test_a_stopped_run_reports_its_end(host, has_started, autojump_clock):
     if has_started:
         await update(host, dump=RunOrder(5))
     await update(host, dump=RunOrder(5, is_stopping=True))
@@ -92,7 +92,7 @@ async def test_a_stopped_run_reports_its_end(host, has_started):
     assert ("start dump" in host.events) is has_started
 
 
-async def test_a_group_is_not_dead_before_its_run(host):
+async def test_a_group_is_not_dead_before_its_run(host, autojump_clock):
     await update(host, dump=RunOrder(5))
     host.running["dump"].ignores_stop = host.running["dump"].hangs = True
     host.group.kill()
@@ -103,7 +103,7 @@ async def test_a_group_is_not_dead_before_its_run(host):
     assert host.ended is not None
 
 
-async def test_a_member_that_loses_its_schedule_starts_after_its_last_run(host):
+async def test_a_member_that_loses_its_schedule_starts_after_its_last_run(host, autojump_clock):
     await update(host, dump=RunOrder(5))
     await update(host, (DB, replace(DUMP, schedule=None), MIGRATE, APP), 2)
     assert host.events == ["start dump", "stop dump", "dump has ended", "start dump"]
