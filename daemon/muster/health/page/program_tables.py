@@ -43,12 +43,14 @@ def programs(view: PageView) -> Html:
     down = outages(view)
     first = {*down, *(row.name for row in view.rows if row.state in ("failed", "waiting"))}
     rows = []
-    for row in sorted(view.rows, key=lambda row: row.name not in first):
+    ordered = sorted(view.rows, key=lambda row: row.name not in first)
+    for row in (each for owner in ordered for each in (owner, *owner.jobs)):
         alike: dict[Html, list[str]] = {}
         for instance in row.copies:
             alike.setdefault(instance_state(row, instance), []).append(instance.node)
         version = str(row.program.number) if row.program is not None else ""
-        name = program_link(row.name)
+        owner, slash, member = row.name.partition("/")
+        name = join(program_link(owner), slash, member)
         if row.name in down:
             name = join(name, " ", marked("bad", down[row.name].words))
         for state, nodes in alike.items():
