@@ -58,9 +58,7 @@ def route_problems(
 
 def ingress_outage(overview: Overview, wall: float) -> Problem | None:
     """The problem of all routes while no ingress runs."""
-    name = ingress.NAME
-    if name in overview.programs and ingress.is_issuer(overview.programs[name].task):
-        name = ingress.FRONT
+    name = ingress.FRONT if _has_issuer(overview) else ingress.NAME
     program = overview.programs.get(name)
     states = (each.state for each in overview.instances if each.name == name and each.epoch)
     if program is None or not ingress.is_ingress(program.task):
@@ -72,6 +70,11 @@ def ingress_outage(overview: Overview, wall: float) -> Problem | None:
     else:
         return None
     return Problem("ingress", "", Severity.ERROR, f"no route is served: {reason}", fix, wall)
+
+
+def _has_issuer(overview: Overview) -> bool:
+    program = overview.programs.get(ingress.NAME)
+    return program is not None and ingress.is_issuer(program.task)
 
 
 def has_old_ingress(overview: Overview) -> bool:
@@ -130,7 +133,7 @@ def _of_certificate(view: RouteView, overview: Overview, wall: float) -> Problem
     left_s = report.expires - wall
     warning_s = min(EXPIRY_WARNING_S, EXPIRY_WARNING_FRACTION * (report.expires - report.issued))
     fix = "check that the name points to the ingress; muster logs ingress"
-    if ingress.is_issuer(overview.programs[ingress.NAME].task):
+    if _has_issuer(overview):
         fix = "check that the name points to the ingress, with port 80 open; muster ingress retry"
     if not report.expires:
         text = f"{name} has no certificate yet"
