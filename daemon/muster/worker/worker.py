@@ -126,6 +126,8 @@ class Worker:
         self.gpus = gpus
         self._instances: dict[int, OrderedInstance] = {}
         """By the epoch of their start."""
+        self._updates: dict[int, ReplaceMembers] = {}
+        """The newest order of each group that has not got it yet, by its epoch."""
         self._finished = trio.Event()
         output = Path(section.state_dir) / "output"
         self.logs = Logs(output, clock=clock, offload=self._offload, logger=logger)
@@ -370,7 +372,7 @@ class Worker:
         elif isinstance(effect, NewCheck):
             self._instances[effect.epoch].replace_check(effect)
         elif isinstance(effect, ReplaceMembers):
-            self._nursery.start_soon(self._replace_members, effect)
+            self._queue_update(effect)
         elif isinstance(effect, InstanceVolume):
             self._follow_volume(self._instances[effect.epoch], effect.order)
         else:
@@ -408,14 +410,23 @@ class Worker:
         if until is not None:
             self._held_addresses.renew(until)
 
-    async def _replace_members(self, effect: ReplaceMembers) -> None:
+    def _queue_update(self, effect: ReplaceMembers) -> None:
         instance = self._instances.get(effect.epoch)
         if instance is None:
             return  # it has just ended
-        if reason := await self.volumes.retain_before(instance, effect.run):
-            self.logger.error("snapshot.failed", name=effect.run.name, why=reason)
-        if effect.epoch not in self._instances or effect.run.version < instance.run.version:
-            return  # it has ended meanwhile, or has got a later version
+        if effect.epoch not in self._updates:
+            self._nursery.start_soon(self._replace_members, instance, effect.epoch)
+        self._updates[effect.epoch] = effect
+
+    async def _replace_members(self, instance: OrderedInstance, epoch: int) -> None:
+        """A new version waits for its snapshot. Later orders replace it meanwhile."""
+        run = self._updates[epoch].run
+        is_new = run.version != instance.run.version
+        if is_new and (reason := await self.volumes.retain_before(instance, run)):
+            self.logger.error("snapshot.failed", name=run.name, why=reason)
+        effect = self._updates.pop(epoch)
+        if epoch not in self._instances:
+            return
         instance.run = replace(effect.run, epoch=effect.epoch, data=instance.run.data)
         if isinstance(instance.running, Group):
             instance.running.update(instance.run)
