@@ -36,6 +36,9 @@ BLOB_FETCH: Final = "muster.worker.artifacts"
 INGRESS: Final = "muster.ingress"
 """Runs Caddy and HAProxy for the routes."""
 
+POSTGRES: Final = "muster.postgres"
+"""Runs Patroni for a database, checks a host for it, and copies its data."""
+
 BLOB_SERVER: Final = "muster.blobs"
 """Stores and moves large values for musterd."""
 

@@ -46,15 +46,20 @@ class Authority:
         """The fingerprint by which a token names this authority."""
         return fingerprint_of(self._certificate.public_bytes(serialization.Encoding.DER))
 
-    def issue(self, names: Sequence[str], *, wall: float) -> CertificateResult:
-        """A server certificate for these host names and addresses. Errors: UsageError."""
+    def issue(self, names: Sequence[str], *, wall: float, peer: str = "") -> CertificateResult:
+        """A server certificate for these host names and addresses. `peer`: the name of a service
+        with its own authority, whose servers are also each other's clients. Nothing renews their
+        certificates while they run. Errors: UsageError."""
+        days = AUTHORITY_DAYS if peer else CERTIFICATE_DAYS
+        uses = [ExtendedKeyUsageOID.SERVER_AUTH]
+        uses += [ExtendedKeyUsageOID.CLIENT_AUTH] if peer else []
         key = ec.generate_private_key(ec.SECP256R1())
         alternatives = [_alternative_name(name) for name in dict.fromkeys(names)]
-        subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "muster-api")])
+        subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, peer or "muster-api")])
         certificate = (
-            _builder(subject, key, self._key, wall=wall, days=CERTIFICATE_DAYS, is_ca=False)
+            _builder(subject, key, self._key, wall=wall, days=days, is_ca=False)
             .issuer_name(self._certificate.subject)
-            .add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH]), critical=False)
+            .add_extension(x509.ExtendedKeyUsage(uses), critical=False)
             .add_extension(x509.SubjectAlternativeName(alternatives), critical=False)
             .sign(self._key, hashes.SHA256())
         )

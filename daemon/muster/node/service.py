@@ -48,6 +48,8 @@ from muster.membership.handlers.discovery import DiscoveryHandlers
 from muster.membership.handlers.topology import TopologyHandlers
 from muster.node.handlers.admin import AdminHandlers, Reload
 from muster.node.handlers.cluster import ClusterHandlers
+from muster.postgres.handlers.databases import DatabaseHandlers
+from muster.postgres.handlers.patroni import PatroniHandlers
 from muster.scheduler.handlers.declarations import DeclarationHandlers
 from muster.scheduler.handlers.exec import ExecHandlers, relay_execs
 from muster.scheduler.handlers.failover import FailoverHandlers
@@ -192,6 +194,7 @@ def answering_objects(
         BackupHandlers(node.ports, audit),
         BlobSessionHandlers(node.ports, audit, blobs),
         ClusterHandlers(node, audit),
+        DatabaseHandlers(node.ports, audit),
         DeclarationHandlers(node.ports, audit),
         DiscoveryHandlers(node.ports, audit),
         DoctorHandlers(node.ports),
@@ -203,6 +206,7 @@ def answering_objects(
         LogHandlers(node.ports, feed),
         NameHandlers(node.ports, audit),
         RouteHandlers(node.ports, audit),
+        PatroniHandlers(node.ports, audit),
         programs,
         QueueHandlers(node.ports, audit),
         RaftHandlers(node.ports, audit),

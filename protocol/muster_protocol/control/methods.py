@@ -27,6 +27,7 @@ from muster_protocol.control.durable import DURABLE_METHODS
 from muster_protocol.control.exec import EXEC_METHODS
 from muster_protocol.control.failover import FAILOVER_METHODS, LeaseState
 from muster_protocol.control.health import HEALTH_METHODS
+from muster_protocol.control.postgres import POSTGRES_METHODS
 from muster_protocol.control.programs import PROGRAM_METHODS, FailoverRow, GpuRow
 from muster_protocol.control.queues import QUEUE_METHODS
 from muster_protocol.control.rollouts import ROLLOUT_METHODS
@@ -705,6 +706,7 @@ METHODS: Final[Mapping[str, Method]] = {
     **PROGRAM_METHODS,
     **ROLLOUT_METHODS,
     **ROUTE_METHODS,
+    **POSTGRES_METHODS,
     **VARIABLE_METHODS,
     **DECLARATION_METHODS,
     **QUEUE_METHODS,

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 
 from muster_protocol.programs.ingress import CLUSTER_ADDRESS, is_ingress, is_issuer, settings_of
 from muster_protocol.programs.ports import Published, published
+from muster_protocol.programs.postgres import declaration as postgres
 from muster_protocol.programs.records import Program, Task
 from muster_protocol.programs.routes import routed_ports
 from muster_protocol.types import Address, parse_interface
@@ -14,7 +15,14 @@ from muster_protocol.types import Address, parse_interface
 def claimed_ports(program: Program) -> tuple[str, ...]:
     """The ports that each instance certainly binds. No other program on its host can have them."""
     own = (*(f"{port}:{port}" for port in routed_ports(program)), *_ingress_ports(program.task))
-    return (*published_ports(program.task), *own)
+    return (*published_ports(program.task), *own, *_database_ports(program))
+
+
+def _database_ports(program: Program) -> list[str]:
+    if not postgres.is_database(program):
+        return []
+    settings = postgres.settings_of(program.task)
+    return [f"{port}:{port}" for port in (settings.port, settings.patroni_port)]
 
 
 def _ingress_ports(task: Task) -> list[str]:

@@ -7,15 +7,24 @@ to `Workload`, mypy names each place that has to handle it.
 
 from __future__ import annotations
 
+from typing import Final
+
 import msgspec
 
 from muster_protocol.programs.records import INGRESS_COMMAND, AgentCode, Container, Task
+
+POSTGRES_COMMAND: Final = ("muster-postgres",)
+"""Each worker replaces this with the module of its own installation."""
 
 
 class Command(msgspec.Struct, frozen=True):
     """A command of the host."""
 
     argv: tuple[str, ...]
+
+
+class Postgres(Command, frozen=True):
+    """A server of `muster postgres`. Without a case of its own, it counts as a command."""
 
 
 class Unit(msgspec.Struct, frozen=True):
@@ -60,6 +69,8 @@ def workload_of(task: Task) -> Workload:
         return Agent(task.agent)
     if task.container is not None:
         return task.container
+    if task.command == POSTGRES_COMMAND:
+        return Postgres(task.command)
     return Ingress() if task.command == INGRESS_COMMAND else Command(task.command)
 
 

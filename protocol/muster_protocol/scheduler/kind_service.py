@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from muster_protocol.programs.reasons import Plain
 from muster_protocol.programs.records import Allocation
 from muster_protocol.scheduler import rollout
+from muster_protocol.scheduler.databases import why_not_restart
 from muster_protocol.scheduler.decision import Decision, HostSearch
 from muster_protocol.scheduler.kind import Kind
 from muster_protocol.scheduler.stored import InstanceKey
@@ -28,6 +30,9 @@ class Service(Kind):
         if decision.stored.is_gated(instance):
             return True  # it serves nobody, and no other host has its data
         if not rollout.is_its_turn(decision, search, instance, self.program):
+            return False
+        if reason := why_not_restart(decision, instance, self.program):
+            decision.notes[instance] = Plain(reason)
             return False
         return self._has_replacement(decision, search, instance, allocation)
 

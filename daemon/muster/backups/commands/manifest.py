@@ -6,6 +6,7 @@
         store                     as `muster store backup` writes it
         shared                    as in a state directory
         volumes/NAME.tar          as `muster data export` writes it
+        databases/NAME.tar        a base backup of PostgreSQL, with its WAL
         blobs/DIGEST              an artifact (a tar archive), or large code (a zip file)
 
 A backup is written as `DIR/.partial`, and renamed when all is on the disk. So no file of an earlier
@@ -92,18 +93,25 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     missing: dict[str, str]
     lacks: list[str]
     blobs: dict[Digest, BlobPart] = {}
+    databases: dict[ProgramName, Part] = {}
 
     def parts(self) -> dict[str, Part]:
         """All files with data, by their paths."""
         shared = {SHARED: self.shared} if self.shared is not None else {}
         volumes = {volume_file(name): part for name, part in self.volumes.items()}
         blobs = {blob_file(digest): part for digest, part in self.blobs.items()}
-        return {STORE: self.store, **shared, **volumes, **blobs}
+        databases = {database_file(name): part for name, part in self.databases.items()}
+        return {STORE: self.store, **shared, **volumes, **databases, **blobs}
 
 
 def volume_file(name: str) -> str:
     """The path of a program's archive in a backup."""
     return f"{VOLUMES}/{name}.tar"
+
+
+def database_file(name: str) -> str:
+    """The path of a database's archive in a backup."""
+    return f"databases/{name}.tar"
 
 
 def blob_file(digest: str) -> str:

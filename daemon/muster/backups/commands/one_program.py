@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from msgspec.structs import replace
 
+from muster.backups.commands import databases
 from muster.backups.commands import manifest as m
 from muster.backups.commands.blobs import upload_of
 from muster.backups.commands.open_rollouts import open_rollouts
@@ -19,6 +20,7 @@ from muster.base.config.secret_file import read_secret_file
 from muster.client.errors import NotFound, RequestError
 from muster.control.cli import render
 from muster.control.cli.context import Context, Exit
+from muster.postgres.commands import servers
 from muster.scheduler.commands.data_transfer import REPLY_TIMEOUT_S, send_archive
 from muster.scheduler.commands.uploads import uploaded
 from muster.scheduler.commands.volume_status import larger_images
@@ -31,6 +33,11 @@ from muster_protocol.programs import fronts, pools
 from muster_protocol.programs.agent_names import program_of_key
 from muster_protocol.programs.declare import renamed
 from muster_protocol.programs.dependencies import stored_files
+from muster_protocol.programs.postgres.declaration import (
+    address_name,
+    is_database,
+    is_database_address,
+)
 from muster_protocol.programs.records import (
     CODE,
     ENTRIES,
@@ -68,6 +75,8 @@ def restore_one(args: argparse.Namespace, context: Context, backup: Path) -> int
     context.require("restore.begin")
     restore = _Restore(args, context, backup)
     programs = restore.programs()
+    if is_database(programs[args.only]):
+        return restore.database(programs)
     for name, program in programs.items():
         restore.declare(name, program)
     try:
@@ -112,16 +121,41 @@ class _Restore:
             raise NotFound(f"{self._backup} has no program {name!r}", hint)
         if reason := self.manifest.missing.get(m.volume_file(name)):
             raise LocalError(f"{self._backup} lacks the volume of {name}: {reason}")
+        if is_database(saved[name]) and name not in self.manifest.databases:
+            reason = self.manifest.missing.get(m.database_file(name), "it has no such part")
+            raise LocalError(f"{self._backup} lacks the database {name}: {reason}")
         check_options(self._args, self.manifest, saved, self._members)
         programs = {name: saved[name]}
         if rollout := open_rollouts(self._state, self.manifest).get(name):
             self._context.terminal.note(rollout.note)
             programs[name] = rollout.good or saved[name]
+        if is_database_address(saved.get(holder := address_name(name))):
+            programs[holder] = saved[holder]
         if pools.is_pool(saved[name].task) and (queue := pools.queue_name(name)) in saved:
             programs[queue] = saved[queue]
         others = (each for each in fronts.companions(name) if each in saved)
         programs |= {each: saved[each] for each in others if fronts.is_part(saved[each].task)}
         return {each: renamed(p, dict(self._args.rename)) for each, p in programs.items()}
+
+    def database(self, programs: dict[str, Program]) -> int:
+        """A database has to run in order to take its data. Returns the exit code."""
+        context = self._context
+        name = self._args.only
+        rows = servers.databases(context).databases
+        if not any(row.name == name and row.is_restoring and not row.is_stopped for row in rows):
+            for each, program in programs.items():
+                self.declare(each, program)
+            databases.await_backup(context, self._state, name, holds_programs=False)
+            context.client.admin.restore_finish(list(programs), backup=self.backup_id)
+        for each in programs:
+            context.client.programs.start(each)
+        node = databases.restore(context, self._backup, self.manifest, name)
+        when = render.local_time(self.manifest.databases[name].wall)
+        line = render.Styled(f"{name} is restored as of {when}, and accepts commits", "good")
+        backup = str(self._backup)
+        result = RestoredResult(backup=backup, programs=list(programs), node=node, repeats=[])
+        context.show(result, lambda _: [line])
+        return Exit.OK
 
     def declare(self, name: str, program: Program) -> None:
         """Store a program with its code, its blobs and its secret files."""

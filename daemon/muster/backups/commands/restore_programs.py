@@ -15,19 +15,21 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from msgspec.structs import replace
 
-from muster.backups.commands import blobs
+from muster.backups.commands import blobs, databases
 from muster.backups.commands import manifest as m
 from muster.backups.commands.open_rollouts import open_rollouts
 from muster.backups.commands.saving import read_store
 from muster.client.errors import RequestError
 from muster.control.cli import render
 from muster.control.cli.context import Context, Exit
+from muster.postgres.commands import servers
 from muster.scheduler.commands import program_views, waiting
 from muster.scheduler.commands.data_transfer import REPLY_TIMEOUT_S, send_archive
 from muster.store.commands.contents import listed, programs_of
 from muster_protocol.errors import LocalError, UsageError
 from muster_protocol.programs.declare import renamed
 from muster_protocol.programs.images import is_pinned
+from muster_protocol.programs.postgres.declaration import is_database
 from muster_protocol.programs.rollouts import UP_S, deadline_s
 from muster_protocol.scheduler.instances import FAILURES_PER_HOST, STABLE_S
 from muster_protocol.units import short_size
@@ -48,11 +50,12 @@ FIX_HINT: Final = (
 class Plan(msgspec.Struct):
     """`programs`: the declarations to store. `hosts`: where each volume goes. `problems`: why the
     restore cannot go on. `notes`: for the user. `rollbacks`: the programs that return to their good
-    version."""
+    version. `databases`: those that get their data."""
 
     programs: dict[str, Program] = {}
     hosts: dict[str, str] = {}
     rollbacks: list[str] = []
+    databases: list[str] = []
     problems: list[str] = []
     notes: list[str] = []
 
@@ -67,7 +70,7 @@ def restore_programs(args: argparse.Namespace, context: Context, backup: Path) -
         for problem in plan.problems[:-1]:
             context.terminal.error(problem)
         raise waiting.NotDone(plan.problems[-1], FIX_HINT)
-    if not (current.is_held or plan.programs):
+    if not (current.is_held or plan.programs or plan.databases):
         blobs.restore(context, backup, manifest, state, args.skip)  # after an early `muster resume`
         context.terminal.note(f"all of {backup} is restored already")
         return _report(context, manifest)
@@ -77,6 +80,17 @@ def restore_programs(args: argparse.Namespace, context: Context, backup: Path) -
     if not args.yes and not context.is_confirmed(question):
         return Exit.FAILED
     blobs.restore(context, backup, manifest, state, args.skip)
+    for name in plan.databases:
+        databases.await_backup(context, state, name, holds_programs=current.is_held)
+    _store_programs(context, backup, manifest, plan)
+    context.client.programs.resume()
+    for name in plan.databases:
+        databases.restore(context, backup, manifest, name)
+    return _report(context, manifest)
+
+
+def _store_programs(context: Context, backup: Path, manifest: m.Manifest, plan: Plan) -> None:
+    """Give each program its hosts and its volume."""
     for name, program in plan.programs.items():
         if node := plan.hosts.get(name, ""):
             parts = m.verified(backup / m.volume_file(name), manifest.volumes[name])
@@ -96,8 +110,6 @@ def restore_programs(args: argparse.Namespace, context: Context, backup: Path) -
         )
         if node:
             context.terminal.note(f"{name}: its volume is on {node}")
-    context.client.programs.resume()
-    return _report(context, manifest)
 
 
 # --- the plan -------------------------------------------------------------------------------------
@@ -125,14 +137,14 @@ def _plan(
         present = row.program
         if present is None or name not in saved:
             continue
-        is_due = _lacks_volume(context, row, saved[name], manifest, is_held=current.is_held)
+        is_due = _lacks_data(context, row, saved[name], manifest, is_held=current.is_held)
         program = present
         is_restored_now = (is_due or current.is_held) and name not in args.skip
         if name in unfinished and is_restored_now and present.number == saved[name].number:
             plan.notes.append(unfinished[name].note)
-            if (good := unfinished[name].good) is not None:
-                program = good
-                plan.rollbacks.append(name)
+            good = unfinished[name].good
+            program = good or present
+            plan.rollbacks += [name] if good else []
         program = renamed(program, new_names)
         on = program.on
         if is_due or current.is_held:  # an earlier run may have skipped it
@@ -143,6 +155,8 @@ def _plan(
         elif on and set(on) <= set(absent) and (is_due or current.is_held):
             how = f"let it join, or name its successor by --rename {on[0]}=NEW"
             plan.problems.append(f"{name} may run on {', '.join(on)} only: {how}")
+        elif is_due and is_database(program):
+            _plan_database(plan, name, program, manifest, absent)
         elif is_due and name not in manifest.volumes:
             reason = manifest.missing[m.volume_file(name)]
             plan.problems.append(f"the backup lacks the volume of {name}: {reason}")
@@ -155,6 +169,21 @@ def _plan(
     homes = {name: new_names.get(part.home, part.home) for name, part in manifest.volumes.items()}
     _place(context, plan, due, manifest, homes)
     return plan
+
+
+def _plan_database(
+    plan: Plan, name: str, program: Program, manifest: m.Manifest, absent: list[str]
+) -> None:
+    if name not in manifest.databases:
+        reason = manifest.missing.get(m.database_file(name), "an earlier release has made it")
+        plan.problems.append(f"the backup lacks the database {name}: {reason}")
+    elif len(set(program.on).difference(absent)) < 2:
+        how = f"let {absent[0]} join, or name its successor by --rename {absent[0]}=NEW"
+        plan.problems.append(f"the database {name} needs two of its hosts for commits: {how}")
+    else:
+        part = manifest.databases[name]
+        plan.databases.append(name)
+        plan.notes.append(f"{name}: {short_size(part.bytes)} as of {render.local_time(part.wall)}")
 
 
 def check_options(
@@ -178,10 +207,12 @@ def check_options(
             raise UsageError(f"--skip: the backup has no program {name}")
 
 
-def _lacks_volume(
+def _lacks_data(
     context: Context, row: ProgramRow, saved: Program, manifest: m.Manifest, *, is_held: bool
 ) -> bool:
-    """Whether a program had a volume, and nobody has given it one in this cluster."""
+    """Whether a program had a volume or is a database, and has got no data in this cluster."""
+    if is_database(row.program):
+        return servers.database(context, row.name).needs_recovery
     had_one = row.name in manifest.volumes or m.volume_file(row.name) in manifest.missing
     rules = row.program.data if row.program is not None else None
     if not had_one or rules is None or saved.data is None or rules.use_wall != saved.data.use_wall:

@@ -28,6 +28,7 @@ from muster_protocol.base.wire.membership import MemberState
 from muster_protocol.health.problem_list import merged
 from muster_protocol.health.problems import Problem
 from muster_protocol.programs.records import DECODERS, DRAINS
+from muster_protocol.scheduler.databases import database_problems
 from muster_protocol.scheduler.downtime import Downtime
 from muster_protocol.scheduler.lease_status import lease_problems, without_stale_reports
 from muster_protocol.scheduler.missed_targets import missed_targets
@@ -136,6 +137,7 @@ class SlowProblems:
             *problems_of_programs(overview, wall=wall, failed=failed, stopped=stopped, names=names),
             *missed_targets(overview, self._known(), wall=wall),
             *route_problems(overview, self._known(), wall=wall),
+            *database_problems(overview, names, self._known(), wall=wall),
             *self._capacity.read(overview),
             *self._of_leases(overview),
             *self._drained(overview),

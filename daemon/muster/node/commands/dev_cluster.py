@@ -320,4 +320,6 @@ def _directory(given: str | None) -> Iterator[Path]:
     fits = len(os.fsencode(tempfile.gettempdir())) <= TMPDIR_BYTES_MAX
     parent = None if fits else "/tmp"  # noqa: S108 (for `tempfile`)
     with tempfile.TemporaryDirectory(prefix="muster-dev-", dir=parent) as directory:
+        if os.geteuid() == 0:  # the users of programs pass through to their sockets and data
+            Path(directory).chmod(0o711)
         yield Path(directory)

@@ -117,7 +117,7 @@ def launch(
 
 def _worker_users() -> list[str]:
     """This user. Root's cluster also has users without privileges, to try a limited `deploy`."""
-    others = [] if os.geteuid() else ["nobody", "daemon", "www-data"]
+    others = [] if os.geteuid() else ["nobody", "daemon", "www-data", "postgres"]
     known = {account.pw_name for account in pwd.getpwall()} if others else set()
     return [pwd.getpwuid(os.geteuid()).pw_name, *(name for name in others if name in known)]
 

@@ -261,7 +261,9 @@ def _drain_arguments(parser: Parser) -> None:
         action="store_true",
         help="do not ask, even if other hosts lack the memory, or a replica of a volume",
     )
-    parser.add_argument("--no-vote", action="store_true", help="do not ask the hosts")
+    parser.add_argument(
+        "--no-vote", action="store_true", help="do not ask the hosts, nor count database servers"
+    )
 
 
 def _undrain_arguments(parser: Parser) -> None:

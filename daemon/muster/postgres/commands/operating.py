@@ -1,0 +1,90 @@
+"""`muster postgres status`, `psql`, `ctl`, `switchover` and `recover`. They return exit codes."""
+
+from __future__ import annotations
+
+import argparse
+
+from muster.control.cli.context import Context, Exit
+from muster.control.cli.render import Block, Styled, Table
+from muster.postgres.commands import servers
+from muster.scheduler.commands import exec as exec_command
+from muster.scheduler.commands.waiting import NotDone
+from muster_protocol.control.postgres import DatabaseRow, DatabasesResult
+
+
+def status(args: argparse.Namespace, context: Context) -> int:
+    result = servers.databases(context, args.name or "")
+    context.show(result, _view)
+    return Exit.OK if all(row.is_writable for row in result.databases) else Exit.FAILED
+
+
+def show(context: Context, row: DatabaseRow) -> int:
+    context.show(DatabasesResult(databases=[row]), _view)
+    return Exit.OK
+
+
+def _view(result: DatabasesResult) -> list[Block]:
+    blocks: list[Block] = []
+    for row in result.databases:
+        state = "accepts commits" if row.is_writable else "accepts no commits"
+        title = f"{row.name} (PostgreSQL {row.version}) {'is stopped' if row.is_stopped else state}"
+        cells = [
+            [each.node, each.role, each.replication or "-", str(each.timeline or "-"), each.note]
+            for each in row.servers
+        ]
+        blocks += [
+            Styled(title, "good" if row.is_writable else "bad"),
+            Table(["HOST", "ROLE", "REPLICATION", "TIMELINE", "NOTE"], cells),
+            *(line for text, fix in row.problems.items() for line in (text, f"  next: {fix}")),
+            row.url,
+        ]
+    return blocks or ["there is no database: muster postgres create NAME makes one"]
+
+
+def attach(args: argparse.Namespace, context: Context) -> int:
+    context.require("exec.start")
+    row = servers.database(context, args.name)
+    host = row.primary
+    if args.verb == "ctl" and not host:
+        host = next((x.node for x in row.servers if x.role in ("standby", "starting")), "")
+    options = argparse.Namespace(
+        name=row.name,
+        command=["psql" if args.verb == "psql" else "patronictl", *args.command],
+        instance=servers.server(row, host).instance,
+        timeout=args.timeout,
+        user="",
+        tty=0,
+        no_tty=False,
+        no_stdin=False,
+    )
+    return exec_command.run(options, context)
+
+
+def switchover(args: argparse.Namespace, context: Context) -> int:
+    context.require("exec.start")
+    row = servers.database(context, args.name)
+    if not row.is_writable:
+        reason = f"{row.name} has no synchronous standby that could take over"
+        raise NotDone(reason, "muster postgres status")
+    successor = next(each.node for each in row.servers if each.replication == "synchronous")
+    argv = "patronictl", "switchover", "--force", "--candidate", successor
+    output = servers.run_beside(context, row, row.primary, argv)
+    try:  # patronictl exits with 0 after a refusal, too
+        after = servers.until(context, row.name, lambda x: x.is_writable and x.primary == successor)
+    except NotDone as error:
+        raise NotDone(f"{successor} has not taken over:\n{output}", error.hint) from error
+    return show(context, after)
+
+
+def recover(args: argparse.Namespace, context: Context) -> int:
+    context.require("postgres.found")
+    row = servers.database(context, args.name)
+    running = (each.node for each in row.servers if each.instance)
+    host = servers.server(row, args.node or next(running, "any host")).node
+    loss = "all its data" if args.empty else f"the commits that {host} lacks"
+    question = f"Go on without {loss}? The hosts keep their former data aside."
+    if not args.yes and not context.is_confirmed(question):
+        return Exit.FAILED
+    source = "empty" if args.empty else ""
+    context.client.call("postgres.found", name=row.name, node=host, source=source)
+    return show(context, servers.until(context, row.name, lambda each: each.primary))

@@ -1,0 +1,113 @@
+"""`muster postgres`: its arguments. The modules beside this one do the work."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from muster.control.cli.context import Command, Context
+from muster.control.cli.parser import Parser, Verbs, count
+from muster.scheduler.commands.option_values import names, port_number
+from muster_protocol.errors import UsageError
+
+if TYPE_CHECKING:
+    import argparse
+
+EXAMPLES = """
+muster postgres create db --address 192.0.2.90/24   # three servers under Patroni
+muster postgres add db shop --for web               # web gets the secret database-url
+muster postgres status
+muster postgres psql db -- shop
+muster postgres ctl db -- edit-config --pg work_mem=16MB --force
+"""
+
+HELP = """
+A database is a program: muster logs, restart, stop, rm and export work with its name, and muster
+backup contains it. For a guide, see docs/programs/postgresql.md.
+"""
+
+
+def _arguments(parser: Parser) -> None:
+    parser.epilog = HELP
+    verbs = Verbs(parser)
+
+    def verb(word: str, summary: str) -> Parser:
+        added = verbs.add(word, summary)
+        added.add_argument("name", metavar="NAME", help="the name of the database's program")
+        return added
+
+    _create_arguments(verb("create", "run PostgreSQL on three hosts, or change its options"))
+    _add_arguments(verb("add", "create a database and its user, and give programs the URL"))
+    status = verbs.add("status", "show the servers; exit with 1 if a database cannot commit")
+    status.add_argument("name", metavar="NAME", nargs="?", help="only this one")
+    psql = verb("psql", "run psql on the primary, as the superuser")
+    psql.add_command(late_options=(), help="the arguments of psql")
+    verb("ctl", "run patronictl").add_command(late_options=(), help="the arguments of patronictl")
+    verb("switchover", "make the synchronous standby the primary")
+    replace = verb("replace", "move a server to another host, also from a dead one")
+    replace.add_argument("old", metavar="OLD", help="the host that gives up its server")
+    replace.add_argument("new", metavar="NEW", help="the host that gets a clone")
+    recover = verb("recover", "choose the data to go on with, at the risk of losing commits")
+    source = recover.add_mutually_exclusive_group(required=True)
+    source.add_argument("--from", dest="node", metavar="NODE", help="the data of this host")
+    source.add_argument("--empty", action="store_true", help="start again without any data")
+    recover.add_argument("--yes", action="store_true", help="do not ask for confirmation")
+
+
+def _create_arguments(parser: Parser) -> None:
+    several = {"type": names, "action": "extend"}
+    options: dict[str, tuple[str, str, dict[str, Any]]] = {
+        "address": ("A/P", "floating IP that follows the primary", {}),
+        "on": ("NODE,...", "its hosts (default: three that have all it needs)", several),
+        "allow": ("NETWORK", "also accept clients from here (repeatable)", {"action": "append"}),
+        "port": ("PORT", "port of PostgreSQL (default: 5432)", {"type": port_number}),
+        "patroni-port": ("PORT", "port of Patroni's API (default: 8008)", {"type": port_number}),
+        "pg-version": ("N", "major version (default: the newest on this host)", {"type": count}),
+        "data": ("DIR", "its directory (default: /var/lib/postgresql/muster/NAME)", {}),
+        "user": ("U", "run as this user (default: postgres)", {}),
+    }
+    for key, (metavar, text, more) in options.items():
+        parser.add_argument(f"--{key}", metavar=metavar, help=text, **more)
+    parser.add_argument(
+        "--replace", action="store_true", help="change these options, and keep the others"
+    )
+
+
+def _add_arguments(parser: Parser) -> None:
+    parser.add_argument("database", metavar="DATABASE", help="the name of it and of its owner")
+    parser.add_argument(
+        "--for",
+        dest="programs",
+        metavar="PROGRAM",
+        action="append",
+        required=True,
+        help="a program or a compose project, which need not exist yet (repeatable)",
+    )
+    parser.add_argument(
+        "--secret", default="database-url", help="name of the secret (default: database-url)"
+    )
+    parser.add_argument(
+        "--new-password",
+        action="store_true",
+        help="replace the password, which locks out the programs that --for does not name",
+    )
+
+
+def _run(args: argparse.Namespace, context: Context) -> int:
+    from muster.postgres.commands import applications, creating, operating
+
+    if args.name == "":
+        raise UsageError("the name of the database is empty")
+    verbs = {
+        "create": creating.create,
+        "replace": creating.replace_host,
+        "add": applications.add,
+        "status": operating.status,
+        "psql": operating.attach,
+        "ctl": operating.attach,
+        "switchover": operating.switchover,
+        "recover": operating.recover,
+    }
+    return verbs[args.verb](args, context)
+
+
+POSTGRES = Command(_run, EXAMPLES, _arguments)

@@ -1,0 +1,1 @@
+"""Answers the requests of `muster postgres`, and those of its servers."""

@@ -1,0 +1,140 @@
+"""Control methods that list databases, give programs their URLs, and choose a database's data."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from muster.control.requests import Caller
+from muster.postgres import scram
+from muster.postgres.handlers.patroni import member_addresses
+from muster.postgres.handlers.stored import StoredDatabase, no_database
+from muster.scheduler.handlers.given_secrets import given_key
+from muster.scheduler.handlers.leader import LeaderHandlers
+from muster_protocol.control import postgres as p
+from muster_protocol.control.bases import DoneResult
+from muster_protocol.errors import Refused
+from muster_protocol.programs.postgres import generations as g
+from muster_protocol.programs.postgres.declaration import is_database, settings_of
+from muster_protocol.programs.postgres.servers import primary_of, standbys_of
+from muster_protocol.programs.records import Program
+from muster_protocol.scheduler.databases import findings, reports_of
+from muster_protocol.scheduler.overview import Overview
+from muster_protocol.store.commands import Put
+from muster_protocol.types import Address, NodeId
+
+
+class DatabaseHandlers(LeaderHandlers):
+    """Answers `muster postgres`, on one node."""
+
+    async def postgres_list(self, params: p.DatabasesParams, caller: Caller) -> p.DatabasesResult:
+        overview = await self._overview()
+        rows = [
+            self._row(overview, name)
+            for name, program in overview.programs.items()
+            if is_database(program) and params.name in ("", name)
+            if caller.rights.covers("view", name)
+        ]
+        if params.name and not rows:
+            raise no_database(params.name)
+        removed = {
+            name: list(each.hosts)
+            for name, each in overview.databases.items()
+            if name not in overview.programs and caller.rights.covers("view", name)
+        }
+        return p.DatabasesResult(databases=rows, removed=removed)
+
+    def _row(self, overview: Overview, name: str) -> p.DatabaseRow:
+        names = self._node.names()
+        program = overview.programs[name]
+        database = overview.databases.get(name, g.Database())
+        reports = reports_of(overview, name, names)
+        standbys = standbys_of(reports)
+        own = sorted((x for x in overview.instances if x.name == name), key=lambda x: x.epoch)
+        instances = {names.get(NodeId(each.slot)): each for each in own}
+
+        def server(host: str) -> p.ServerRow:
+            if (report := reports.get(host)) is None:
+                note = instances[host].note if host in instances else ""
+                return p.ServerRow(node=host, role="down", note=note)
+            return p.ServerRow(
+                node=host,
+                role=report.role,
+                replication=standbys.get(host, ""),
+                timeline=report.timeline,
+                instance=instances[host].slot,
+                note=report.note,
+            )
+
+        found = findings(overview, name, names) if program.is_wanted else ()
+        return p.DatabaseRow(
+            name=name,
+            version=settings_of(program.task).version,
+            url=self._url(program, "USER", "DATABASE"),
+            primary=primary_of(reports),
+            servers=list(map(server, program.on)),
+            is_writable="synchronous" in standbys.values(),
+            is_stopped=not program.is_wanted,
+            needs_recovery=not database.generation,
+            is_restoring=database.awaits_backup,
+            problems={text: fix for _, _, text, fix in found},
+        )
+
+    def _url(self, program: Program, login: str, database: str) -> str:
+        settings = settings_of(program.task)
+        hosts = [settings.floating_ip]
+        options = "sslmode=require"
+        if not settings.address:
+            addresses = member_addresses(self._node)
+            hosts = [addresses[host] for host in program.on if host in addresses]
+            options += "&target_session_attrs=read-write&connect_timeout=3"
+        servers = ",".join(str(Address(host, settings.port)) for host in hosts)
+        return f"postgresql://{login}@{servers}/{database}?{options}"
+
+    async def postgres_user(self, params: p.UserParams, caller: Caller) -> p.UserResult:
+        stored = StoredDatabase(self._node, params.name)
+        await stored.read()
+        fields = {"program": params.name, "database": params.database}
+        self._audit.command(caller, "postgres add", fields)
+        credentials = await stored.credentials([params.database], is_new=params.is_new)
+        salt = self._node.entropy.token_bytes(scram.SALT_BYTES)
+        return p.UserResult(verifier=scram.verifier(credentials.passwords[params.database], salt))
+
+    async def postgres_give(self, params: p.GiveParams, caller: Caller) -> DoneResult:
+        user = params.database
+        stored = StoredDatabase(self._node, params.name)
+        await stored.read()
+        self._audit.command(caller, "postgres add", {"program": params.program, "database": user})
+        password = (await stored.credentials([user])).passwords[user]
+        url = self._url(stored.program, f"{user}:{password}", user)
+        key = given_key(params.program, params.secret)
+        await stored.records.write(key, stored.sealed(key, url.encode()))
+        return DoneResult(message=f"{params.program} gets the URL as its secret {params.secret}")
+
+    async def postgres_await_backup(
+        self, params: p.AwaitBackupParams, caller: Caller
+    ) -> DoneResult:
+        stored = StoredDatabase(self._node, params.name)
+        self._audit.command(caller, "restore", {"program": params.name})
+        config = Put(g.patroni_key(params.name, "", g.CONFIG_KEY), params.config)
+        while True:  # again if somebody else was faster
+            ended = g.Database(cluster=(await stored.read()).cluster, has_begun=True)
+            awaiting = replace(ended, awaits_backup=True, holds_programs=params.holds_programs)
+            if await stored.store(awaiting, *([config] if params.config else [])):
+                return DoneResult(message=f"{params.name} waits for its backup")
+
+    async def postgres_found(self, params: p.FoundParams, caller: Caller) -> DoneResult:
+        name = params.name
+        host = params.node
+        stored = StoredDatabase(self._node, name)
+        while True:  # again if somebody else was faster
+            reports = (await stored.read()).current(await stored.epochs())
+            if params.source != "empty" and (primary := primary_of(reports)):
+                raise Refused("conflict", f"{name} needs no recovery: {primary} is its primary")
+            if host not in reports:
+                raise Refused("conflict", f"no server of {name} runs on {host}")
+            if not (params.source or reports[host].generation):
+                raise Refused("conflict", f"{host} has no data of {name}")
+            heirs = {} if params.source else {host: reports[host].generation}
+            if await stored.found(g.Founding(host, params.source, heirs)):
+                self._audit.command(caller, "postgres recover", {"program": name, "node": host})
+                return DoneResult(message=f"{name} goes on from {host}")

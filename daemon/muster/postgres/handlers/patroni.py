@@ -1,0 +1,117 @@
+"""The private requests of a database's servers: reports, secrets, and Patroni's keys."""
+
+from __future__ import annotations
+
+import contextlib
+
+import msgspec
+from msgspec.structs import replace
+
+from muster.access.authority import Authority
+from muster.control.requests import Caller, Handlers
+from muster.postgres.handlers.stored import StoredDatabase
+from muster.scheduler.handlers.ports import ProgramHandlerContext
+from muster.store.handlers.stored_records import consistency_of
+from muster_protocol.base.wire.membership import MemberState
+from muster_protocol.control import postgres as p
+from muster_protocol.errors import Refused
+from muster_protocol.programs.postgres import generations as g
+from muster_protocol.programs.postgres.declaration import settings_of
+from muster_protocol.store.history import WatchKeys
+
+
+class PatroniHandlers(Handlers[ProgramHandlerContext]):
+    """Answers the servers on one node."""
+
+    async def patroni_report(
+        self, params: p.ServerReportParams, caller: Caller
+    ) -> p.ServerOrdersResult:
+        _require_server(params.name, caller)
+        host = self._node.config.node.name
+        stored = StoredDatabase(self._node, params.name)
+        while True:  # again if somebody else was faster
+            database = await stored.read()
+            epochs = await stored.epochs()
+            report = replace(params.report, epoch=epochs.get(host, 0))
+            database = g.with_report(database, host, report)
+            database = replace(database, reports=database.current(epochs), hosts=stored.program.on)
+            plan = g.founding(database, stored.program.on, database.reports)
+            if isinstance(plan, g.Founding) and not database.generation:
+                is_stored = await stored.found(plan)
+            else:
+                is_stored = await stored.store(database)
+            if is_stored:
+                hosts = member_addresses(self._node)
+                return p.ServerOrdersResult(database=stored.database, hosts=hosts)
+
+    async def patroni_secrets(
+        self, params: p.DatabaseParams, caller: Caller
+    ) -> p.ServerSecretsResult:
+        _require_server(params.name, caller)
+        stored = StoredDatabase(self._node, params.name)
+        await stored.read()
+        users = "postgres", "replicator", "patroni-api"
+        credentials = await stored.credentials(users)
+        names = filter(
+            None, (self._node.address.host, settings_of(stored.program.task).floating_ip)
+        )
+        authority = Authority(credentials.authority)
+        issued = authority.issue(list(names), wall=self._clock.wall(), peer=params.name)
+        return p.ServerSecretsResult(
+            passwords={user: credentials.passwords[user] for user in users},
+            files={"ca.pem": issued.authority, "server.pem": issued.certificate + issued.key},
+        )
+
+    async def patroni_keys(
+        self, params: p.PatroniKeysParams, caller: Caller
+    ) -> p.PatroniKeysResult:
+        if not caller.rights.is_admin:
+            _require_server(params.name, caller)
+        if params.wait_s:
+            with self._clock.move_on_after(params.wait_s):
+                await self._until_leader_changes(params)
+        records = (await self._of_generation(params.name, params.generation)).records
+        prefix = f"{g.PATRONI}{params.name}/"
+        keys = {}
+        for item in await records.list_again(prefix):
+            key = item.key.removeprefix(prefix).partition("/")[2]
+            if item.key == g.patroni_key(params.name, params.generation, key):
+                keys[key] = item.revision, msgspec.json.decode(item.value, type=p.PatroniValue)
+        return p.PatroniKeysResult(revision=records.revision, keys=keys)
+
+    async def _until_leader_changes(self, params: p.PatroniKeysParams) -> None:
+        key = g.patroni_key(params.name, params.generation, "leader")
+        pages = consistency_of(self._node).watch(WatchKeys(key, params.after))
+        async with contextlib.aclosing(pages):
+            async for page in pages:
+                if page.changes:
+                    return
+
+    async def patroni_write(
+        self, params: p.PatroniWriteParams, caller: Caller
+    ) -> p.PatroniWrittenResult:
+        if not caller.rights.is_admin:
+            _require_server(params.name, caller)
+        records = (await self._of_generation(params.name, params.generation)).records
+        key = g.patroni_key(params.name, params.generation, params.key)
+        value = None if params.value is None else msgspec.json.encode(params.value)
+        if not await records.write(key, value, expected=params.expected):
+            raise Refused("conflict", f"the key {params.key} was changed meanwhile")
+        return p.PatroniWrittenResult(revision=records.revision)
+
+    async def _of_generation(self, name: str, generation: str) -> StoredDatabase:
+        stored = StoredDatabase(self._node, name)
+        if not generation or (await stored.read()).generation != generation:
+            raise Refused("not-found", f"the database {name} was restored or recovered")
+        return stored
+
+
+def member_addresses(node: ProgramHandlerContext) -> dict[str, str]:
+    """The members' IP addresses by name. A reinstalled host has a failed twin, which yields."""
+    members = sorted(node.members(), key=lambda each: each.state is MemberState.ALIVE)
+    return {x.name: x.address.host for x in members if x.state is not MemberState.LEFT}
+
+
+def _require_server(name: str, caller: Caller) -> None:
+    if (caller.kind, caller.name) != ("program", name):
+        raise Refused("permission", f"only the servers of {name} make this request")

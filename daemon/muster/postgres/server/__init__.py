@@ -1,0 +1,1 @@
+"""The process that runs one Patroni on a host."""

@@ -1,0 +1,165 @@
+"""Answers the few requests of etcd's API v2 that Patroni sends, on a port of loopback.
+
+This is private. Patroni has no stable interface for further stores, so it is told that this is
+etcd. Every local user reaches the port, so it needs a password.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import enum
+import json
+import secrets
+import select
+import socketserver
+import threading
+import time
+from collections.abc import Mapping
+from http.server import BaseHTTPRequestHandler
+from typing import Any, Final
+from urllib.parse import parse_qsl, unquote, urlsplit
+
+from muster.postgres.server.keys import Keys
+from muster_protocol.control.postgres import PatroniValue
+from muster_protocol.errors import MusterError
+
+NAMESPACE: Final = "muster"
+POLL_INTERVAL_S: Final = 0.5
+LOGIN_TIMEOUT_S: Final = 10.0
+
+
+class Code(enum.Enum):
+    """An HTTP status, with etcd's error code."""
+
+    MISSING = 404, 100
+    DIFFERS = 412, 101
+    EXISTS = 412, 105
+    DENIED = 401, 110
+    TRY_AGAIN = 500, 300
+    """After most other errors, Patroni steps down without trying its failsafe mode."""
+
+
+class _Refusal(Exception):
+    def __init__(self, code: Code, reason: str = "") -> None:
+        super().__init__(reason or code.name.lower())
+        self.code = code
+
+
+class Adapter(socketserver.ThreadingTCPServer):
+    """Serves the users `patroni` and `patronictl`."""
+
+    daemon_threads = True
+
+    def __init__(self, keys: Keys, name: str, has_news: threading.Event) -> None:
+        """`has_news` is set when Patroni changes a value that may concern its role."""
+        super().__init__(("127.0.0.1", 0), _Handler)
+        self.keys = keys
+        self.has_news = has_news
+        self.root = f"/{NAMESPACE}/{name}"
+        self.password = secrets.token_hex(16)
+        self.address = f"127.0.0.1:{self.server_address[1]}"
+        self.heard_at: float | None = None
+        """When Patroni has last begun a cycle, whether the store has answered or not."""
+
+    def user_of(self, header: str) -> str:
+        for user in ("patroni", "patronictl"):
+            login = b"Basic " + base64.b64encode(f"{user}:{self.password}".encode())
+            if secrets.compare_digest(header.encode(), login):
+                return user
+        return ""
+
+    def tree(self) -> tuple[dict[str, Any], int]:
+        listing = self.keys.read()
+        nodes = [self._node(key, *entry) for key, entry in listing.keys.items()]
+        return {"key": self.root, "dir": True, "nodes": nodes}, listing.revision
+
+    def write(
+        self, key: str, value: PatroniValue | None, asked: Mapping[str, str]
+    ) -> tuple[dict[str, Any], int]:
+        revision, present = self.keys.read().keys.get(key, (0, None))
+        index = int(asked.get("prevIndex", 0))
+        if present is None:
+            if value is None or index or "prevValue" in asked or asked.get("prevExist") == "true":
+                raise _Refusal(Code.MISSING)
+        elif asked.get("prevExist") == "false":
+            raise _Refusal(Code.EXISTS)
+        elif index not in (0, revision) or asked.get("prevValue", present.value) != present.value:
+            raise _Refusal(Code.DIFFERS)
+        revision = self.keys.write(key, value, expected=revision)
+        if value != present and key in ("leader", "sync", "history"):
+            self.has_news.set()
+        return self._node(key, revision, value or PatroniValue("")), revision
+
+    def _node(self, key: str, revision: int, entry: PatroniValue) -> dict[str, Any]:
+        path = f"{self.root}/{key}"
+        return {"key": path, "modifiedIndex": revision, "value": entry.value, "ttl": entry.ttl}
+
+
+class _Handler(BaseHTTPRequestHandler):
+    protocol_version = "HTTP/1.1"
+    disable_nagle_algorithm = True
+    timeout = LOGIN_TIMEOUT_S
+    server: Adapter
+
+    def do_GET(self) -> None:
+        self._watched: tuple[str, int] | None = None
+        status = 200
+        index = 0
+        try:
+            text, index = self._reply()
+        except (_Refusal, MusterError) as error:
+            status, code = (error.code if isinstance(error, _Refusal) else Code.TRY_AGAIN).value
+            text = json.dumps({"errorCode": code, "message": f"muster: {error}"})
+        self.send_response(status)
+        self.send_header("X-Etcd-Index", str(index))
+        self.send_header("Content-Length", str(len(text)))
+        self.end_headers()
+        # A watch delays only its body. Patroni takes late headers for a failure.
+        keys = self.server.keys
+        while self._watched and not keys.wait_for_change(*self._watched, POLL_INTERVAL_S):
+            if select.select([self.connection], [], [], 0)[0]:
+                raise ConnectionAbortedError
+        self.wfile.write(text.encode())
+
+    do_PUT = do_DELETE = do_GET  # noqa: N815 (the names that `http.server` calls)
+
+    def _reply(self) -> tuple[str, int]:
+        adapter = self.server
+        if not (user := adapter.user_of(self.headers.get("Authorization", ""))):
+            self.close_connection = True
+            raise _Refusal(Code.DENIED)
+        self.connection.settimeout(None)
+        if user == "patroni":
+            adapter.heard_at = time.monotonic()
+        url = urlsplit(self.path)
+        body = self.rfile.read(int(self.headers.get("Content-Length", 0))).decode()
+        if url.path == "/v2/machines":
+            return f"http://{adapter.address}", 0
+        before, _, key = f"{unquote(url.path)}/".partition(f"/v2/keys{adapter.root}/")
+        if before:
+            raise _Refusal(Code.DENIED, "this is the key of another database")
+        asked = dict(parse_qsl(f"{url.query}&{body}", keep_blank_values=True))
+        node, index = self._of_key(key.strip("/"), asked)
+        return json.dumps({"action": self.command.lower(), "node": node}), index
+
+    def _of_key(self, key: str, asked: Mapping[str, str]) -> tuple[dict[str, Any], int]:
+        adapter = self.server
+        if self.command == "PUT":
+            value = PatroniValue(asked.get("value", ""), int(asked.get("ttl", 0)) or None)
+            return adapter.write(key, value, asked)
+        if self.command == "DELETE":
+            if not key:
+                raise _Refusal(Code.DENIED, "without its keys, a database could lose commits")
+            return adapter.write(key, None, asked)
+        if asked.get("wait") != "true":
+            return adapter.tree()
+        self._watched = key, int(asked["waitIndex"])
+        return {"key": f"{adapter.root}/{key}"}, 0  # Patroni wakes up, and reads all keys
+
+    def handle(self) -> None:
+        with contextlib.suppress(ConnectionError):  # Patroni ends a watch by hanging up
+            super().handle()
+
+    def log_message(self, *_arguments: object, **_options: object) -> None:
+        """Patroni logs the requests that fail."""

@@ -1,0 +1,117 @@
+"""Makes, moves and measures data directories. All functions block. Errors: LocalError, OSError.
+
+New data are complete and synced before they get the name `data`, so a power cut leaves no half
+directory there. Nothing here deletes a directory of that name.
+"""
+
+# ruff: noqa: S603 (these are PostgreSQL's own tools)
+
+from __future__ import annotations
+
+import collections
+import os
+import re
+import shutil
+import subprocess
+import time
+from pathlib import Path
+
+from muster.base.atomic_files import replacing, sync_directory
+from muster.postgres.server.place import PSQL, Place, log, run_tool
+from muster_protocol.errors import LocalError
+from muster_protocol.programs.postgres.declaration import MARKER
+from muster_protocol.programs.postgres.generations import Database
+
+
+def enter_generation(place: Place, database: Database) -> None:
+    """Afterwards, the data are those of this generation, or Patroni has to clone them."""
+    present = place.generation()
+    if present == database.generation:
+        return
+    if present and database.heirs.get(place.node) == present:
+        _mark(place.data, database.generation)
+    elif place.node == database.founder and database.source:
+        if database.source == "empty":
+            options = "--data-checksums", "--encoding=UTF8", "--locale=C.UTF-8", "--auth=reject"
+            run_tool("initdb", "--username=postgres", *options, _emptied(place.incoming))
+        _mark(place.incoming, database.generation)
+        _move_in(place)
+    else:
+        _set_aside(place)
+
+
+def _mark(data: Path, generation: str) -> None:
+    with replacing(data / MARKER) as file:
+        file.write(f"{generation}\n".encode())
+
+
+def _emptied(directory: Path) -> Path:
+    if directory.exists():
+        shutil.rmtree(directory)
+    directory.mkdir(mode=0o700)
+    return directory
+
+
+def _set_aside(place: Place) -> None:
+    if place.data.exists() and any(place.data.iterdir()):
+        moment = time.strftime("%Y-%m-%dT%H%M%SZ", time.gmtime())
+        aside = place.data.rename(place.directory / f"aside-{moment}-{os.urandom(2).hex()}")
+        sync_directory(place.directory)
+        log(f"the former data of this host are kept in {aside}")
+
+
+def _move_in(place: Place) -> None:
+    _set_aside(place)
+    place.incoming.rename(place.data)
+    sync_directory(place.directory)
+
+
+def clone(place: Place, options: list[str]) -> None:
+    """Patroni's method to create a standby. Its own would leave half a clone after a crash."""
+    source = dict(each.split("=", 1) for each in options if "=" in each)["--connstring"]
+    target = _emptied(place.incoming)
+    run_tool("pg_basebackup", "--no-password", "--checkpoint=fast", "-d", source, "-D", target)
+    _move_in(place)
+
+
+def write_backup() -> None:
+    """Write a tar archive with its WAL to standard output. The WAL comes last, so a temporary slot
+    retains it meanwhile."""
+    slot = f"SELECT pg_create_physical_replication_slot('backup_{os.getpid()}', true, true);"
+    with subprocess.Popen(PSQL, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as psql:
+        assert psql.stdout is not None
+        print(slot, file=psql.stdin, flush=True)
+        if not psql.stdout.readline():
+            raise LocalError("the server retains no WAL for the backup")
+        argv = "pg_basebackup", "-D-", "--format=tar", "--wal-method=fetch", "--checkpoint=fast"
+        if subprocess.call(argv):
+            raise LocalError("pg_basebackup failed")
+
+
+def unpack_backup(place: Place) -> None:
+    """Unpack the archive on standard input, verify it, and replay its WAL."""
+    target = _emptied(place.incoming)
+    argv = "tar", "--extract", "--ignore-zeros", "--file=-", f"--directory={target}"
+    if subprocess.call(argv):
+        raise LocalError(f"the backup cannot be unpacked in {target}")
+    run_tool("pg_verifybackup", target)
+    (target / "backup_manifest").unlink()
+    run_tool("postgres", "--single", "-D", target, "-c", "archive_mode=off", "template1")
+    run_tool("initdb", "--sync-only", target)
+
+
+def wal_end(place: Place) -> tuple[int, int]:
+    """The timeline and the position of the last record of a stopped server; zeros if it has none.
+    The segments with the highest names may be recycled ones, in which nothing is valid."""
+    wal = place.data / "pg_wal"
+    segments = (each.name for each in wal.iterdir() if re.fullmatch("[0-9A-F]{24}", each.name))
+    for name in sorted(segments, reverse=True):
+        timeline, high, number = (int(name[at : at + 8], 16) for at in (0, 8, 16))
+        start = f"{high:X}/{number * (wal / name).stat().st_size:X}"
+        argv = "pg_waldump", f"--path={wal}", f"--timeline={timeline}", f"--start={start}"
+        # It always ends with an error, at the first invalid record.
+        with subprocess.Popen(argv, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as dump:
+            last = b"".join(collections.deque(dump.stdout or (), maxlen=1))
+        if found := re.search(rb"lsn: (\w+)/(\w+)", last):
+            return timeline, int(found[1], 16) << 32 | int(found[2], 16)
+    return 0, 0

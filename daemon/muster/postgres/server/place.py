@@ -1,0 +1,72 @@
+"""Where a server has its files, and how it runs PostgreSQL's tools."""
+
+from __future__ import annotations
+
+import fcntl
+import ipaddress
+import subprocess
+from collections.abc import Mapping
+from pathlib import Path
+from typing import IO, Final
+
+import msgspec
+
+from muster_protocol.errors import LocalError
+from muster_protocol.programs.postgres.declaration import MARKER, Settings
+
+PSQL: Final = ("psql", "-XAtq", "--set=ON_ERROR_STOP=1", "--dbname=postgres")
+
+
+class Place:
+    """One server's settings and paths, from the variables that the worker sets."""
+
+    def __init__(self, environ: Mapping[str, str]) -> None:
+        self.settings = msgspec.json.decode(environ["MUSTER_POSTGRES"], type=Settings)
+        self.name = environ["MUSTER_PROGRAM"]
+        self.node = environ["MUSTER_NODE"]
+        self.runtime = Path(environ["PGHOST"])
+        """A directory in memory that only this user can enter."""
+        self.data = Path(environ["PGDATA"])
+        self.directory = self.data.parent
+        self.incoming = self.directory / "incoming"
+        """New data, until they are complete and on the disk."""
+        self.owner_file = self.directory / "muster-database"
+        """Has the database's name. Its server locks it."""
+
+    def generation(self) -> str:
+        """The generation of the data; "" if there are none, or only the rest of a deletion."""
+        is_whole = all((self.data / each).exists() for each in (MARKER, "global/pg_control"))
+        return (self.data / MARKER).read_text(errors="replace").strip("\0\n") if is_whole else ""
+
+    def listen_addresses(self, host: str) -> list[str]:
+        """A floating address comes and goes, so it needs the wildcard of its family."""
+        if not self.settings.address:
+            return [host]
+        families = {ipaddress.ip_address(x).version for x in (host, self.settings.floating_ip)}
+        return [{4: "0.0.0.0", 6: "::"}[each] for each in sorted(families)]  # noqa: S104 (pg_hba.conf limits the clients)
+
+
+def try_lock(file: IO[str]) -> bool:
+    """Take the exclusive lock of a file, unless another process has one."""
+    try:
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
+
+
+def run_tool(*argv: str | Path, text: str = "", timeout_s: float | None = None) -> str:
+    """The output of a command, which reads `text`. Errors: LocalError, OSError."""
+    try:
+        done = subprocess.run(  # noqa: S603 (PostgreSQL's own tools)
+            argv, input=text, capture_output=True, errors="replace", timeout=timeout_s, check=False
+        )
+    except subprocess.TimeoutExpired as error:
+        raise LocalError(f"{argv[0]} did not end within {timeout_s:g} s") from error
+    if done.returncode:
+        raise LocalError(f"{argv[0]} failed: {' '.join(done.stderr.split())[-300:]}")
+    return done.stdout
+
+
+def log(text: str) -> None:
+    print(f"muster: {text}", flush=True)  # noqa: T201 (for `muster logs`)

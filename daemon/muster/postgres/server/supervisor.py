@@ -1,0 +1,189 @@
+"""One server of a database: reports to its daemon, and runs Patroni while it has a generation.
+
+It takes no part in Patroni's decisions. While the daemon does not answer, nothing changes.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import http.client
+import os
+import signal
+import threading
+import time
+import traceback
+from typing import Final
+
+from muster.base.atomic_files import replacing, sync_directory
+from muster.base.lease_timer import LeaseTimer
+from muster.client.blocking import Client
+from muster.postgres import scram
+from muster.postgres.server import config, copies
+from muster.postgres.server.adapter import Adapter
+from muster.postgres.server.host_check import why_not_directory
+from muster.postgres.server.keys import REQUEST_TIMEOUT_S, Keys
+from muster.postgres.server.observer import REPLY_TIMEOUT_S, Observer
+from muster.postgres.server.patroni import Patroni, signal_postmaster
+from muster.postgres.server.place import PSQL, Place, log, run_tool, try_lock
+from muster_protocol.control.postgres import ServerOrdersResult, ServerSecretsResult
+from muster_protocol.errors import LocalError, MusterError
+from muster_protocol.programs.postgres.declaration import PRIMARY_LOCK
+from muster_protocol.programs.postgres.generations import Report
+
+REPORT_INTERVAL_S: Final = 3.0
+FAST_INTERVAL_S: Final = 0.5
+FAST_FOR_S: Final = 5.0
+"""After a change, more are likely to follow."""
+
+NETWORKS_INTERVAL_S: Final = 0.2
+"""Less than a container needs from the creation of its network to its first query."""
+
+SET_PASSWORDS: Final = """
+SET synchronous_commit = local;
+SET log_statement = none;
+SELECT 'CREATE ROLE replicator' WHERE to_regrole('replicator') IS NULL \\gexec
+ALTER ROLE postgres PASSWORD '{postgres}';
+ALTER ROLE replicator LOGIN REPLICATION PASSWORD '{replicator}';
+REVOKE CONNECT ON DATABASE template1 FROM PUBLIC;
+"""
+"""No standby can connect before this, so it must not wait for one."""
+
+
+class Supervisor:
+    """Errors: LocalError or OSError if the directory is not this database's."""
+
+    def __init__(self, place: Place) -> None:
+        self._place = place
+        self._claim_directory()
+        self._primary_lock = (place.directory / PRIMARY_LOCK).open("a")
+        self._client = Client(timeout_s=REQUEST_TIMEOUT_S)
+        self._timer = LeaseTimer()
+        self._has_news = threading.Event()
+        self._is_stopping = False
+        self._running: tuple[Patroni, Observer] | None = None
+        self._started_with = "", ""
+        """The generation and the host's address."""
+        self._report: Report | None = None
+        self._unset_passwords: dict[str, str] = {}
+        self._hosts: tuple[str, ...] = ()
+
+    def _claim_directory(self) -> None:
+        place = self._place
+        if reason := why_not_directory(place):
+            raise LocalError(reason)
+        place.directory.mkdir(parents=True, exist_ok=True)
+        self._owner = place.owner_file.open("a")
+        fcntl.flock(self._owner, fcntl.LOCK_EX)  # a check or a former server may still have it
+        if not self._owner.tell():
+            print(place.name, end="", file=self._owner, flush=True)
+            os.fsync(self._owner)
+            for directory in (place.directory, *place.directory.parents[:2]):
+                if os.access(directory, os.R_OK):
+                    sync_directory(directory)
+
+    def run(self) -> None:
+        """Serve until SIGTERM. Meanwhile, this thread keeps the list of clients current."""
+        threading.excepthook = _crash
+        signal.signal(signal.SIGTERM, self._ask_to_stop)
+        following = threading.Thread(target=self._follow, daemon=True)
+        following.start()
+        networks = frozenset(self._place.settings.allow)
+        written = None
+        while not self._is_stopping:
+            networks = networks.union(config.container_networks())
+            if written != (clients := (self._hosts, networks)):
+                with replacing(self._place.runtime / config.HBA_FILE, sync=False) as file:
+                    file.write(config.hba_text(*clients).encode())
+                signal_postmaster(self._place, signal.SIGHUP)
+                written = clients
+            time.sleep(NETWORKS_INTERVAL_S)
+        self._has_news.set()
+        following.join()
+
+    def _ask_to_stop(self, _number: int, _frame: object) -> None:
+        self._is_stopping = True
+
+    def _follow(self) -> None:
+        logged = ""
+        changed_at = time.monotonic()
+        while not self._is_stopping:
+            before = self._report
+            try:
+                self._step()
+                logged = ""
+            except (MusterError, OSError, http.client.HTTPException) as error:
+                if str(error) != logged:
+                    log(logged := str(error))
+            is_calm = self._report == before and time.monotonic() > changed_at + FAST_FOR_S
+            has_news = self._has_news.wait(REPORT_INTERVAL_S if is_calm else FAST_INTERVAL_S)
+            self._has_news.clear()
+            if has_news or self._report != before:
+                changed_at = time.monotonic()
+        self._stop_patroni()
+
+    def _step(self) -> None:
+        place = self._place
+        report = self._running[1].report() if self._running else self._report or _at_rest(place)
+        self._report = report
+        if report.role == "primary":
+            try_lock(self._primary_lock)
+            self._set_passwords()
+        else:
+            fcntl.flock(self._primary_lock, fcntl.LOCK_UN)
+        orders: ServerOrdersResult = self._client.call(
+            "patroni.report", name=place.name, report=report
+        )
+        if place.node not in orders.hosts:
+            raise LocalError("this host has left the cluster")
+        self._hosts = tuple(sorted(orders.hosts.values()))
+        database = orders.database
+        if self._running and self._started_with == (database.generation, orders.hosts[place.node]):
+            self._running[1].repair(orders)
+        elif self._running:
+            log("Patroni stops, because of a restore, a recovery or a new address of this host")
+            self._stop_patroni()
+        elif database.generation:
+            self._report = None
+            copies.enter_generation(place, database)
+            if not database.source:  # the store knows that the founder has its data
+                self._start_patroni(orders)
+
+    def _start_patroni(self, orders: ServerOrdersResult) -> None:
+        place = self._place
+        generation = orders.database.generation
+        host = orders.hosts[place.node]
+        secrets: ServerSecretsResult = self._client.call("patroni.secrets", name=place.name)
+        adapter = Adapter(Keys(self._client, place.name, generation), place.name, self._has_news)
+        config.write_config(place, host, adapter, secrets)
+        patroni = Patroni(place, adapter, self._timer)
+        self._running = patroni, Observer(place, patroni, host, secrets.passwords["patroni-api"])
+        self._started_with = generation, host
+        self._unset_passwords = secrets.passwords if orders.database.founder == place.node else {}
+
+    def _set_passwords(self) -> None:
+        if passwords := self._unset_passwords:
+            salt = os.urandom(scram.SALT_BYTES)
+            verifiers = {user: scram.verifier(each, salt) for user, each in passwords.items()}
+            run_tool(*PSQL, text=SET_PASSWORDS.format(**verifiers), timeout_s=REPLY_TIMEOUT_S)
+            self._unset_passwords = {}
+
+    def _stop_patroni(self) -> None:
+        fcntl.flock(self._primary_lock, fcntl.LOCK_UN)
+        if self._running is not None:
+            self._running[0].stop()
+        self._running = self._report = None
+
+
+def _at_rest(place: Place) -> Report:
+    """The report of a server whose Patroni does not run."""
+    if not (generation := place.generation()):
+        return Report(role="waiting", note="it has no data")
+    timeline, end = copies.wal_end(place)
+    note = f"its WAL ends at {end >> 32:X}/{end % 2**32:X}"
+    return Report(role="waiting", generation=generation, timeline=timeline, wal_end=end, note=note)
+
+
+def _crash(failure: threading.ExceptHookArgs) -> None:
+    """No thread is dispensable. The worker ends the other processes, and starts this again."""
+    traceback.print_exception(failure.exc_value)
+    os._exit(1)

@@ -1,0 +1,185 @@
+"""The control methods of `muster postgres`, and the private ones of its servers. See `methods`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Annotated, Final
+
+import msgspec
+
+from muster_protocol.control.bases import (
+    ADMIN,
+    DEPLOY_ALL,
+    VIEW_FILTER,
+    VIEW_NAME,
+    DoneResult,
+    Method,
+    Params,
+    Result,
+)
+from muster_protocol.control.programs import SecretName
+from muster_protocol.programs.postgres.generations import Database, Report, Source
+from muster_protocol.programs.records import ProgramName
+from muster_protocol.types import UInt
+
+SQL_NAME: Final = (
+    r"^(?!(pg_.*|postgres|replicator|public|none|template\d)\Z)[a-z_][a-z0-9_]{0,62}\Z"
+)
+
+
+class DatabasesParams(Params, frozen=True, kw_only=True):
+    """`name`: only this database; "" for all."""
+
+    name: str = ""
+
+
+class DatabaseParams(Params, frozen=True, kw_only=True):
+    """`name`: the program of a database."""
+
+    name: ProgramName
+
+
+class ServerRow(Result, frozen=True, kw_only=True):
+    """One server. `role`: primary, standby, starting, waiting or down. `replication`: synchronous,
+    streaming, behind, or "" if it does not stream. `instance`: for `muster exec`."""
+
+    node: str
+    role: str
+    replication: str = ""
+    timeline: int = 0
+    instance: str = ""
+    note: str = ""
+
+
+class DatabaseRow(Result, frozen=True, kw_only=True):
+    """One database. `primary`: its host, or "". `is_writable`: it has a synchronous standby, too.
+    `needs_recovery`: it is not decided with which data it goes on. `is_restoring`: it waits for
+    those of a backup. `problems`: the next step for each."""
+
+    name: str
+    version: int
+    url: str
+    primary: str
+    servers: list[ServerRow]
+    is_writable: bool
+    is_stopped: bool
+    needs_recovery: bool
+    is_restoring: bool
+    problems: dict[str, str]
+
+
+class DatabasesResult(Result, frozen=True, kw_only=True):
+    """The databases that the caller may see. `removed`: the former hosts of others."""
+
+    schema: str = "muster.postgres/1"
+    databases: list[DatabaseRow]
+    removed: dict[str, list[str]] = {}
+
+
+class UserParams(DatabaseParams, frozen=True, kw_only=True):
+    """Make a password for the owner of `database`, unless it has one and `is_new` is false."""
+
+    database: Annotated[str, msgspec.Meta(pattern=SQL_NAME)]
+    is_new: bool = False
+
+
+class UserResult(Result, frozen=True, kw_only=True):
+    """`verifier`: the salted hash that PostgreSQL stores in place of the password."""
+
+    verifier: str
+
+
+class GiveParams(DatabaseParams, frozen=True, kw_only=True):
+    """Each later declaration of `program` gets the URL of `database` as this `secret`."""
+
+    database: Annotated[str, msgspec.Meta(pattern=SQL_NAME)]
+    program: ProgramName
+    secret: SecretName
+
+
+class AwaitBackupParams(DatabaseParams, frozen=True, kw_only=True):
+    """End the generation. `config`: Patroni's key of that name in the backup."""
+
+    config: bytes
+    holds_programs: bool
+
+
+class FoundParams(DatabaseParams, frozen=True, kw_only=True):
+    """Begin a generation on the host `node`. Without a `source`, it keeps its own data."""
+
+    node: str
+    source: Source = ""
+
+
+class ServerReportParams(DatabaseParams, frozen=True, kw_only=True):
+    """The report of the server on the daemon's own host."""
+
+    report: Report
+
+
+class ServerOrdersResult(Result, frozen=True, kw_only=True):
+    """`database` has only current reports. `hosts`: the addresses of all members, by name."""
+
+    database: Database
+    hosts: dict[str, str]
+
+
+class ServerSecretsResult(Result, frozen=True, kw_only=True):
+    """The passwords by user, and the PEM files of one server by name."""
+
+    passwords: dict[str, str]
+    files: dict[str, str]
+
+    def __repr__(self) -> str:
+        return "ServerSecretsResult()"
+
+
+class PatroniKeysParams(DatabaseParams, frozen=True, kw_only=True):
+    """First wait up to `wait_s` for a change of the leader key after the revision `after`."""
+
+    generation: str
+    after: UInt = 0
+    wait_s: Annotated[float, msgspec.Meta(ge=0, le=10)] = 0.0
+
+
+class PatroniValue(msgspec.Struct, frozen=True):
+    """The value of one of Patroni's keys. `ttl`: in seconds; None if it does not expire."""
+
+    value: str
+    ttl: int | None = None
+
+
+class PatroniKeysResult(Result, frozen=True, kw_only=True):
+    """A snapshot of all keys, each with its revision."""
+
+    revision: int
+    keys: dict[str, tuple[int, PatroniValue]]
+
+
+class PatroniWriteParams(DatabaseParams, frozen=True, kw_only=True):
+    """A compare-and-swap. Without a `value`, it deletes the key."""
+
+    generation: str
+    key: Annotated[str, msgspec.Meta(max_length=256)]
+    value: PatroniValue | None
+    expected: UInt
+
+
+class PatroniWrittenResult(Result, frozen=True, kw_only=True):
+    """`revision`: that of the write."""
+
+    revision: int
+
+
+POSTGRES_METHODS: Final[Mapping[str, Method]] = {
+    "postgres.list": Method("read", VIEW_FILTER, DatabasesParams, DatabasesResult),
+    "postgres.user": Method("command", DEPLOY_ALL, UserParams, UserResult),
+    "postgres.give": Method("idempotent", DEPLOY_ALL, GiveParams, DoneResult),
+    "postgres.await-backup": Method("idempotent", ADMIN, AwaitBackupParams, DoneResult),
+    "postgres.found": Method("command", ADMIN, FoundParams, DoneResult),
+    # The daemon answers these only for the database's own token, and the last two for `admin`.
+    "patroni.report": Method("idempotent", VIEW_NAME, ServerReportParams, ServerOrdersResult),
+    "patroni.secrets": Method("idempotent", VIEW_NAME, DatabaseParams, ServerSecretsResult),
+    "patroni.keys": Method("read", VIEW_NAME, PatroniKeysParams, PatroniKeysResult),
+    "patroni.write": Method("command", VIEW_NAME, PatroniWriteParams, PatroniWrittenResult),
+}

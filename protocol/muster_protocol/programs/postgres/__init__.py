@@ -1,0 +1,1 @@
+"""PostgreSQL under Patroni: its declaration, and what the store knows about its servers."""

@@ -1,0 +1,43 @@
+"""What follows from the reports of a database's servers."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+
+from muster_protocol.programs.postgres.generations import Report, Standby
+
+
+def primary_of(reports: Mapping[str, Report]) -> str:
+    """The primary's host, or "". A host without its daemon cannot report its demotion."""
+    newest = max((each.timeline for each in reports.values()), default=0)
+    hosts = (x for x, each in reports.items() if (each.role, each.timeline) == ("primary", newest))
+    return next(hosts, "")
+
+
+def standbys_of(reports: Mapping[str, Report]) -> dict[str, Standby]:
+    """The hosts that stream from the primary, as both ends say."""
+    primary = primary_of(reports)
+    streaming = reports[primary].standbys if primary else {}
+    standbys = [host for host, each in reports.items() if each.role == "standby"]
+    return {host: state for host, state in streaming.items() if host in standbys}
+
+
+def why_needed(
+    name: str, reports: Mapping[str, Report], host: str, leaving: Collection[str] = ()
+) -> str:
+    """Why commits would stop without this host's server; "" if they would not. `leaving`: the hosts
+    whose servers are about to stop."""
+    primary = primary_of(reports)
+    standbys = standbys_of(reports)
+    if not primary and host in reports and reports[host].role == "standby":
+        return f"the database {name} has no primary, and {host} may be the next one"
+    if host != primary and host not in standbys:
+        return ""
+    current = [primary, *(each for each, state in standbys.items() if state != "behind")]
+    remaining = [each for each in current if each != host and each not in leaving]
+    if len(remaining) < 2:
+        left = f"only {remaining[0]}" if remaining else "none"
+        return f"the database {name} needs two current servers for commits, and would have {left}"
+    if host == primary and "synchronous" not in standbys.values():
+        return f"the database {name} has no synchronous standby yet that could take over"
+    return ""

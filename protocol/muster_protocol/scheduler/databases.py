@@ -1,0 +1,120 @@
+"""The problems of databases, and the order in which their servers restart."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import TYPE_CHECKING, Final
+
+from muster_protocol.health.problems import Problem
+from muster_protocol.programs.postgres.declaration import is_database, is_database_address
+from muster_protocol.programs.postgres.generations import Database, Report, founding
+from muster_protocol.programs.postgres.servers import primary_of, standbys_of, why_needed
+from muster_protocol.programs.reasons import Plain, Reason
+from muster_protocol.types import NodeId, Severity
+
+if TYPE_CHECKING:
+    from muster_protocol.programs.records import Program
+    from muster_protocol.scheduler.decision import Decision
+    from muster_protocol.scheduler.overview import Overview
+    from muster_protocol.scheduler.stored import InstanceKey, StoredPrograms
+
+GRACE_S: Final = 15.0
+"""A new problem raises no alert for so long. A switchover and a restart take less."""
+
+Names = Mapping[NodeId, str]
+
+
+def reports_of(overview: Overview, name: str, names: Names) -> dict[str, Report]:
+    """The reports of a database's running servers, by host."""
+    running = (each for each in overview.instances if each.name == name and each.epoch)
+    epochs = {names.get(NodeId(each.slot), ""): each.epoch for each in running}
+    return overview.databases.get(name, Database()).current(epochs)
+
+
+def why_databases_need(overview: Overview, names: Names, host: str) -> str:
+    """Why a database cannot do without this host; "" if all can."""
+    drained = _drained(overview, names)
+    reasons = (
+        why_needed(name, reports_of(overview, name, names), host, drained)
+        for name in overview.databases
+    )
+    return next(filter(None, reasons), "")
+
+
+def why_not_start(stored: StoredPrograms, program: Program) -> Reason:
+    """In a restored cluster, a program would fail and give up while its database is unpacked."""
+    if not stored.restoring or is_database(program) or is_database_address(program):
+        return ""
+    name = stored.restoring[0]
+    return Plain(f"it waits for the restore of the database {name}, or for muster stop {name}")
+
+
+def why_not_restart(decision: Decision, instance: InstanceKey, program: Program) -> str:
+    """Why a server has to wait for its new version. The primary comes last, so that there is only
+    one switchover. Without commits, a restart can do no harm, and may be the cure."""
+    name, slot = instance
+    if not is_database(program) or instance in decision.previous_leaving:
+        return ""
+    running = {
+        decision.hosts.name(key[1]): entry
+        for key, entry in decision.stored.allocations.items()
+        if key[0] == name and entry.record.session
+    }
+    database = decision.stored.databases.get(name, Database())
+    reports = database.current({host: entry.revision for host, entry in running.items()})
+    host = decision.hosts.name(slot)
+    if not (standbys := standbys_of(reports)):
+        return ""
+    is_early = any(running[each].record.version != program.version for each in standbys)
+    if host == primary_of(reports) and is_early:
+        return "the primary restarts after its standbys"
+    return why_needed(name, reports, host)
+
+
+def database_problems(
+    overview: Overview, names: Names, known: Mapping[str, Problem], *, wall: float
+) -> Iterator[Problem]:
+    """The problems of all databases that should run. `known`: the problems so far, by key."""
+    for name, program in overview.programs.items():
+        if not (is_database(program) and program.is_wanted) or overview.is_held:
+            continue
+        for kind, severity, text, fix in findings(overview, name, names):
+            key = f"{kind}:{name}"
+            since = known[key].since if key in known else wall
+            is_new = 0 <= wall - since < GRACE_S
+            yield Problem(key, "", Severity.INFO if is_new else severity, text, fix, since)
+
+
+def findings(
+    overview: Overview, name: str, names: Names
+) -> Iterator[tuple[str, Severity, str, str]]:
+    """The kind, severity, text and next step of each problem of one database."""
+    hosts = overview.programs[name].on
+    database = overview.databases.get(name, Database())
+    reports = reports_of(overview, name, names)
+    primary = primary_of(reports)
+    standbys = standbys_of(reports)
+    subject = f"the database {name}"
+    logs = f"muster logs {name}"
+    if not database.generation and isinstance(reason := founding(database, hosts, reports), str):
+        fix = f"bring its hosts back, use muster restore, or muster postgres recover {name}"
+        fix = fix if database.has_begun or database.awaits_backup else f"muster explain {name}"
+        yield "database", Severity.ERROR, f"{subject} has no primary: {reason}", fix
+    elif not primary:
+        yield "database", Severity.ERROR, f"{subject} has no primary", logs
+    elif "synchronous" not in standbys.values():
+        text = f"{subject} has no synchronous standby: commits wait"
+        yield "database", Severity.ERROR, text, logs
+    elif late := [x for x in hosts if x != primary and standbys.get(x, "behind") == "behind"]:
+        is_planned = set(late) <= set(_drained(overview, names))
+        how = "is behind" if late[0] in reports else "is down"
+        fix = f"{logs}; if that host is gone: muster postgres replace {name} {late[0]} NEW"
+        text = f"the standby of {subject} on {late[0]} {how}"
+        yield "standby", Severity.INFO if is_planned else Severity.WARNING, text, fix
+    if any(each.is_paused for each in reports.values()):
+        text = f"{subject} does not fail over, because Patroni is paused"
+        yield "patroni", Severity.WARNING, text, f"muster postgres ctl {name} resume"
+
+
+def _drained(overview: Overview, names: Names) -> list[str]:
+    return [names.get(host.node, "") for host in overview.hosts if host.is_drained]
