@@ -32,6 +32,7 @@ from muster.worker.host.config_files import ConfigFiles
 from muster.worker.host.gpus import Gpus
 from muster.worker.host.host_command import Commands, ProcessSpec
 from muster.worker.host.ingress_command import ingress_command, why_no_ingress
+from muster.worker.host.postgres_command import postgres_command, why_no_postgres
 from muster.worker.host.processes import Processes
 from muster.worker.instances import (
     NOT_STARTED,
@@ -92,6 +93,8 @@ class Drivers(msgspec.Struct, eq=False, kw_only=True):
 
     def of(self, task: Task) -> WorkloadDriver[workloads.Workload]:
         match workload := workloads.workload_of(task):
+            case workloads.Postgres():
+                return PostgresDriver(self, workload)
             case workloads.Command():
                 return CommandDriver(self, workload)
             case workloads.Ingress():
@@ -208,6 +211,17 @@ class IngressDriver(CommandDriver):
         if settings.listen == ingress.CLUSTER_ADDRESS:
             return replace(settings, listen=self.host.containers.host_address)
         return settings
+
+
+class PostgresDriver(CommandDriver):
+    async def why_not(self, check: CheckProgram) -> Reason:
+        host = self.host
+        address = host.containers.host_address
+        allowed = host.section().addresses
+        return Plain(await why_no_postgres(check, host.commands, host.processes, address, allowed))
+
+    def _completed(self, command: ProcessSpec, instance: OrderedInstance) -> ProcessSpec:
+        return postgres_command(command, instance.run.task, self.host.commands.data_below)
 
 
 class UnitDriver(WorkloadDriver[workloads.Unit]):

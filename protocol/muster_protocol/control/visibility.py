@@ -32,7 +32,7 @@ OUTSIDE: Final = "a problem outside your grants"
 
 PROGRAM_PROBLEMS: Final = (
     *("program", "data", "rollout", "moved", "target", "image"),
-    *("route", "certificate", "blobs"),
+    *("route", "certificate", "blobs", "database", "standby", "patroni"),
 )
 """The keys of these problems name a program after their colon."""
 

@@ -17,6 +17,7 @@ from muster_protocol.programs import ingress
 from muster_protocol.programs.host_ports import floating_ip
 from muster_protocol.programs.member_jobs import last_started
 from muster_protocol.programs.options import ROWS
+from muster_protocol.programs.postgres.declaration import check_database
 from muster_protocol.programs.records import START_GRACE_S, DataRules, Program, Task, record_bytes
 from muster_protocol.programs.routes import routed_ports
 from muster_protocol.programs.rules.containers import normalized
@@ -94,6 +95,7 @@ def completed(program: Program, *, name: str, files: tuple[str, ...], size: int)
     )
     if reason := why_never(program, size + len(record_bytes(program))):
         raise UsageError(_one_line(reason))
+    check_database(name, program)
     ingress.check_declaration(name, program)
     if program.delay_s:
         program = replace(program, delay_s=delay_of(name, program.delay_s))

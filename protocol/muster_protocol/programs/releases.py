@@ -31,6 +31,7 @@ from muster_protocol.programs.workloads import (
     Command,
     Group,
     Ingress,
+    Postgres,
     Unit,
     workload_of,
 )
@@ -229,6 +230,8 @@ def _privilege_of(task: Task) -> str:
     match workload_of(task):
         case Unit():
             return "with a systemd unit"
+        case Postgres():
+            return "that has the data of other programs"
         case Ingress():
             return "that serves all routes"
         case Container() as container:

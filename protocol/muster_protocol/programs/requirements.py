@@ -14,6 +14,7 @@ from muster_protocol.programs.host_ports import binds_its_address
 from muster_protocol.programs.images import is_pinned
 from muster_protocol.programs.ingress import is_issuer
 from muster_protocol.programs.options import ROWS
+from muster_protocol.programs.postgres.declaration import is_database
 from muster_protocol.programs.records import INGRESS_COMMAND, Program, Task
 
 ACCEPTED_EARLY: Final = (features.GROUPS, features.SCHEDULING)
@@ -59,6 +60,7 @@ def _uses() -> Iterator[_Use]:
     yield features.ROUTES, "the ingress", lambda p: p.task.command == INGRESS_COMMAND
     yield features.ROUTE_RULES, "a route with a path", lambda p: any(x.path for x in p.routes)
     yield features.FRONTS, "the ingress on every host", _belongs_to_fronts
+    yield features.POSTGRES, "a database", is_database
     yield features.PINNED_IMAGES, "its image", lambda p: is_pinned(p.task)
     yield features.WITHHELD_ADDRESS, "--address", lambda p: _is_gated(p) and p.task.address
     yield features.CLOSED_ADDRESS, "--port", lambda p: _is_gated(p) and binds_its_address(p.task)

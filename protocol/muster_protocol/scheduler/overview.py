@@ -18,6 +18,7 @@ from muster_protocol.programs.failover import FailoverTime
 from muster_protocol.programs.images import HostImage, ImageLookup
 from muster_protocol.programs.ingress import IngressReport
 from muster_protocol.programs.listings import Receipt, Stamp
+from muster_protocol.programs.postgres.generations import Database
 from muster_protocol.programs.reasons import Cause, Code, Plain, Reason, cause_of
 from muster_protocol.programs.records import (
     Allocation,
@@ -286,6 +287,7 @@ class Overview(msgspec.Struct, frozen=True, array_like=True, tag=5):
     are_fronts_up: bool = False
     """For `OverviewRequest.routes`: a front serves, so the issuer may order certificates."""
     jobs: tuple[JobView, ...] = ()
+    databases: dict[str, Database] = {}
 
 
 OVERVIEWS: Final[Decoder[Overview]] = Decoder(Overview)

@@ -92,6 +92,7 @@ class Overviews(msgspec.Struct, frozen=True):
         return Overview(
             is_leader=True,
             is_held=stored.is_held,
+            databases=dict(stored.databases),
             programs={name: entry.record for name, entry in stored.programs.items()},
             instances=instances_of(
                 stored, states, notes, refused, outcome.duplicates, outcome.unloadable

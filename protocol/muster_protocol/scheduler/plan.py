@@ -28,6 +28,7 @@ from muster_protocol.programs.wording import say
 from muster_protocol.scheduler import instances, placement, rollout
 from muster_protocol.scheduler.changes import ClusterSignal, PlannedChange
 from muster_protocol.scheduler.constraints import KeptSnapshot, constraints_of
+from muster_protocol.scheduler.databases import why_not_start
 from muster_protocol.scheduler.decision import Decision
 from muster_protocol.scheduler.gpu_queue import GpuQueue
 from muster_protocol.scheduler.gpus import is_busy
@@ -302,7 +303,7 @@ class Plan:
         decision = self._decision
         name, slot = instance
         kind = self._kinds[name]
-        reason = self._why_on_hold()
+        reason = self._why_on_hold() or why_not_start(self._stored, kind.program)
         reason = reason or kind.why_not_now(allocation, decision.wall, self._hosts.boot_id(slot))
         if reason:  # such as a backoff after a failure, or a run that is not due
             decision.notes[instance] = reason

@@ -24,6 +24,7 @@ from msgspec.structs import replace
 from muster_protocol.errors import Refused, RemoteError
 from muster_protocol.programs.listings import LISTED, LISTED_RECORDS, ListedPorts
 from muster_protocol.programs.member_jobs import MEMBER_JOBS, RUNS, MemberJob
+from muster_protocol.programs.postgres.generations import DATABASE_RECORDS, DATABASES, Database
 from muster_protocol.programs.records import (
     ALLOCATIONS,
     CLUSTER,
@@ -63,6 +64,7 @@ _DECODERS: Final = {
     ROLLOUTS: ROLLOUT_RECORDS,
     LISTED: LISTED_RECORDS,
     RUNS: MEMBER_JOBS,
+    DATABASES: DATABASE_RECORDS,
 }
 
 
@@ -96,6 +98,9 @@ class StoredPrograms(msgspec.Struct, frozen=True):
     pause: StoredRecord[Pause] | None = None
     jobs: Mapping[tuple[str, str], StoredRecord[MemberJob]] = {}
     """By group and member."""
+    databases: Mapping[str, Database] = {}
+    restoring: tuple[str, ...] = ()
+    """The databases for whose restore the other programs wait."""
 
     @property
     def is_held(self) -> bool:
@@ -160,12 +165,18 @@ class StoredReader:
         self.damaged = {
             key: reason for each in listings.values() for key, reason in each.damaged.items()
         }
+        programs = listings[PROGRAMS].entries
+        entries_by_name = listings[DATABASES].entries.items()
+        databases = {name: each.record.in_cluster(cluster) for name, each in entries_by_name}
+        awaited = (name for name, each in databases.items() if each.holds_programs)
         self._stored = StoredPrograms(
             revision=revision,
+            databases=databases,
+            restoring=tuple(x for x in awaited if x in programs and programs[x].record.is_wanted),
             cluster=cluster,
             home=home,
             may_resume=_text(read(Get(RESUME)))[1] == cluster,
-            programs=listings[PROGRAMS].entries,
+            programs=programs,
             allocations=allocations,
             updates=listings[UPDATES].entries,
             sessions=listings[SESSIONS].entries,

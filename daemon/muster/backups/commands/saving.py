@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from muster.backups.commands import blobs
+from muster.backups.commands import blobs, databases
 from muster.backups.commands import manifest as m
 from muster.backups.commands.open_rollouts import predates_trial
 from muster.client._durable import DurableBlobs
@@ -124,7 +124,8 @@ def _save(context: Context, stage: Path, timeout_s: float | None) -> m.Manifest:
         if file in missing:
             (stage / file).unlink(missing_ok=True)
     saved_blobs, missing_blobs = blobs.save(context, state, stage)
-    missing |= missing_blobs
+    saved_databases, missing_databases = databases.save(context, state, stage)
+    missing |= missing_blobs | missing_databases
     contents = contents_of(state)
     return m.Manifest(
         is_complete=not missing,
@@ -139,6 +140,7 @@ def _save(context: Context, stage: Path, timeout_s: float | None) -> m.Manifest:
         shared_keys=shared_keys,
         volumes=volumes,
         blobs=saved_blobs,
+        databases=saved_databases,
         missing=missing,
         lacks=[_needed_secret(state, contents.sealed), *_lacks(programs), *links],
     )
@@ -248,6 +250,7 @@ def check(backup: Path) -> m.Manifest:
             raise
         except LocalError as error:
             raise StorageCorrupt(f"{path} is damaged: {error}") from error
+    databases.check(backup, manifest)
     for digest, blob in manifest.blobs.items():
         for _ in m.verified(backup / m.blob_file(digest), blob):
             pass
@@ -272,6 +275,7 @@ def _view(result: BackupResult) -> list[Block]:
     for name, volume in manifest.volumes.items():
         holds[m.volume_file(name)] = ", ".join(volume.directories)
     holds |= {m.blob_file(digest): part.holds for digest, part in manifest.blobs.items()}
+    holds |= dict.fromkeys(map(m.database_file, manifest.databases), "PostgreSQL")
     short = {m.blob_file(digest): m.blob_file(digest[:12]) for digest in manifest.blobs}
     rows = [
         [

@@ -53,6 +53,7 @@ GROUPS = {
         ),
         "ingress": ("ingress.ingress", "enable the reverse proxy that serves routes by HTTPS"),
         "routes": ("ingress.routes", "list the routed host names, with backends and certificates"),
+        "postgres": ("postgres.postgres", "run PostgreSQL with a failover that loses no commit"),
         "names": ("scheduler.names", "list the DNS names of programs, for service discovery"),
         "data": ("scheduler.volumes", "show, sync, verify, export or import replicated volumes"),
         "blobs": ("blobs.blobs", "list or verify the copies of artifacts and large code"),

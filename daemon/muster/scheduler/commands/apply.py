@@ -266,6 +266,7 @@ def _plan(
     from muster_protocol.programs.addresses import address_conflicts, check_address
     from muster_protocol.programs.declare import check_no_overlap
     from muster_protocol.programs.fronts import is_part
+    from muster_protocol.programs.postgres.declaration import is_database, is_database_address
     from muster_protocol.programs.routes import check_names
 
     listed = context.client.programs.list().programs
@@ -274,8 +275,9 @@ def _plan(
     others = [name for name in running if name not in wanted]
     if _route_names(fields["program"] for fields in wanted.values()):  # these need the ingress
         others = [name for name in others if not is_part(running[name].task)]
-    removed = others if args.prune else []
-    retained = [] if args.prune else others
+    lasting = [x for x in others if is_database(running[x]) or is_database_address(running[x])]
+    retained = lasting if args.prune else others
+    removed = [name for name in others if name not in retained]
     if removed:
         with _refused_for(f"--prune would remove {', '.join(removed)}"):
             context.require("programs.remove")

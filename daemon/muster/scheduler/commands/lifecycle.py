@@ -130,10 +130,12 @@ def _rm(args: argparse.Namespace, context: Context) -> int:
     from muster.scheduler.commands.volume_status import data_of
     from muster.scheduler.commands.waiting import end_each
     from muster_protocol.programs.pools import is_pool_queue, queue_name
+    from muster_protocol.programs.postgres.declaration import is_database
 
     listed = context.client.programs.list()
     units = {row.name: row.program.task.units for row in listed.programs if row.program is not None}
     data = {row.name: row for row in data_of(context, listed)}
+    databases = [row.name for row in listed.programs if is_database(row.program)]
 
     def done(name: str) -> str:
         """As long as a host lists a service, it skips its starts (`worker.units`)."""
@@ -143,6 +145,8 @@ def _rm(args: argparse.Namespace, context: Context) -> int:
                 f"; a host with {unit_names} in its [worker] units does not start it until you "
                 "take it out there, and reload muster-worker"
             )
+        if name in databases:
+            message += "; its data and passwords stay for the next muster postgres create"
         if row := data.get(name):
             hosts = ", ".join(host.node for host in row.hosts)
             where = f" on {hosts}" if hosts else ""

@@ -25,6 +25,7 @@ from muster.scheduler.commands import retries
 from muster.scheduler.commands.progress import Activity, Reporter, activities, activity_of
 from muster_protocol.control.bases import DoneResult
 from muster_protocol.errors import LocalError
+from muster_protocol.programs.postgres.declaration import is_database_address
 from muster_protocol.programs.reasons import FAILED_BUILDS, Code, code_of
 from muster_protocol.programs.workloads import is_group
 from muster_protocol.scheduler.progress_notes import step_of
@@ -308,6 +309,8 @@ def until_empty(context: Context, host: str) -> None:
 def _cannot_leave(row: ProgramRow, instance: InstanceRow) -> bool:
     """Whether no other host takes an instance. Waiting for its health check would not change that,
     unless it has a volume, which is replicated once it has started."""
+    if is_database_address(row.program):
+        return False  # all hosts refuse it until the next primary is promoted
     if instance.state == "starting" and row.program is not None and row.program.data is None:
         return instance.is_refused and step_of(instance.reason) is None
     return is_refused(row, instance)

@@ -14,6 +14,7 @@ from muster.agents.handlers.restarts import records_for_restart
 from muster.base.config.schema import AlertsSection
 from muster.scheduler.handlers import images
 from muster.scheduler.handlers.deploy_rights import check_code, check_fallbacks, permitted
+from muster.scheduler.handlers.given_secrets import with_given_secrets
 from muster.scheduler.handlers.leader import LeaderHandlers
 from muster.scheduler.handlers.removed_volumes import check_removed, check_removed_image
 from muster.scheduler.handlers.route_claims import claimed
@@ -93,7 +94,7 @@ class DeclarationHandlers(LeaderHandlers):
             params, wanted = _with_blobs(versions, params, wanted)
             check_code(caller, before, params)
             await _check_kept(records, before, params)
-            params, wanted = await self._with_kept_secrets(versions, params, wanted)
+            params, wanted = await self._with_kept_secrets(records, versions, params, wanted)
             resolved, note = self._with_failure_action(
                 images.with_known_digests(wanted, versions), before
             )
@@ -143,12 +144,14 @@ class DeclarationHandlers(LeaderHandlers):
         return replace(result, number=after.number, note=note)
 
     async def _with_kept_secrets(
-        self, versions: Versions, params: p.PutParams, wanted: Program
+        self, records: StoredRecords, versions: Versions, params: p.PutParams, wanted: Program
     ) -> tuple[p.PutParams, Program]:
         """The request and its declaration, as if the caller had sent the stored secrets again."""
+        sent = params.secrets
+        params = await with_given_secrets(self._node, records, params)
         kept = {file: await versions.kept_secret(file) for file in params.kept_secrets}
         params = replace(params, secrets=params.secrets | kept)
-        return params, await self._completed(params) if kept else wanted
+        return params, await self._completed(params) if kept or params.secrets != sent else wanted
 
     async def _with_new_images(
         self, params: p.PutParams, caller: Caller, before: Program | None, wanted: Program

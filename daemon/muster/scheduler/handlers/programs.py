@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from muster.control.requests import Caller
 from muster.scheduler.handlers.call_logs import call_logs
+from muster.scheduler.handlers.database_hosts import why_host_is_needed
 from muster.scheduler.handlers.images import restart_with_moved_tags
 from muster.scheduler.handlers.leader import OVERVIEW_TIMEOUT_S, LeaderHandlers
 from muster.scheduler.handlers.member_jobs import change_job, read_job
@@ -49,6 +50,7 @@ from muster_protocol.programs.history import history_key
 from muster_protocol.programs.last_lines import lines_key
 from muster_protocol.programs.member_jobs import job_key
 from muster_protocol.programs.pools import is_pool_queue, queue_name
+from muster_protocol.programs.postgres.declaration import address_name, is_database_address
 from muster_protocol.programs.reasons import Code, code_of
 from muster_protocol.programs.records import (
     ALLOCATIONS,
@@ -287,6 +289,8 @@ class ProgramHandlers(LeaderHandlers):
             await self.programs_remove(replace(params, name=queue_name(name)), caller)
         for companion in await self._companions(params):
             await self.programs_remove(companion, caller)
+        if is_database_address((await _read(records, address_name(name)))[1]):
+            await self.programs_remove(replace(params, name=address_name(name)), caller)
         self._audit.command(caller, "rm", {"program": name})
         versions = Versions(self._node, records, name)
         retained = await versions.retained()
@@ -453,7 +457,8 @@ class ProgramHandlers(LeaderHandlers):
             drain = Drain(boot=host.boot)
         name = self._node.names()[node]
         voting = self._node.voting
-        if params.vote and (reason := await voting.objection("drain", name)):
+        reason = await why_host_is_needed(self._node, name) if params.vote else ""
+        if params.vote and (reason := reason or await voting.objection("drain", name)):
             raise Refused("conflict", f"{reason} (--no-vote drains {name} all the same)")
         self._audit.command(caller, "drain", {"node": node, "until_boot": params.until_boot})
         await StoredRecords(self._node).write(DRAINS + node, record_bytes(drain))
