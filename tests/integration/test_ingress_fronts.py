@@ -52,7 +52,7 @@ def test_an_ingress_converts_with_its_certificates_and_back(make_cluster, tmp_pa
         sites.trust_ingress()
         sites.run("shop", 18000, "--route", "shop.lan:18000")
         before = serials()
-        assert "--replace" in sites.enable(*options, *EVERYWHERE, code=1)
+        assert "--replace" in sites.enable(*options, *EVERYWHERE, code=8)
         sites.enable(*options, *EVERYWHERE, "--replace")
         assert at_each(sites, serials) == [before] * 2
         assert log.read_text().count("Added order") == 1
