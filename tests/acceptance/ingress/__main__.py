@@ -31,8 +31,9 @@ def steps(report, hosts, package, args):
                 step(f"{args.renewals} renewals", lambda: trial.await_renewals(args.renewals))
         step("all hosts are drained and rebooted in turn", trial.reboot_all)
     except Failed:
-        for command in ("status", "ps", "logs ingress", "logs ingress-front"):
-            print(hosts[0].run(f"muster {command} | tail -40 | cut -c -400", code=None))
+        for command in ("status", "ps", "logs ingress -n 9999", "logs ingress-front -n 9999"):
+            notable = """grep -vE '"level":"(info|warn)|leads to' | tail -40 | cut -c -400"""
+            print(hosts[0].run(f"muster {command} | {notable}", code=None))
         raise
 
 

@@ -72,9 +72,10 @@ class Poster:
         connection = self._connection
         try:
             connection.sock = connection.sock or connect(self._tls, HOST, "django.test")
-            connection.request("POST", self._path, b"x")
+            connection.request("POST", self._path, b"welcome")
             response = connection.getresponse()
-            failure = "" if response.read() == b"welcome" else f"status {response.status}"
+            body = response.read()
+            failure = "" if body == b"welcome" else f"status {response.status}: {body!r}"
         except (OSError, http.client.HTTPException) as error:
             failure = repr(error)
         self.count += 1

@@ -8,14 +8,19 @@ from django.http import HttpResponse
 from django.urls import path
 
 
-def slow(_request):
+def echo(request):
+    """If the body stayed unread, the kernel would reset the connection, and cut the response."""
+    return HttpResponse(request.body)
+
+
+def slow(request):
     time.sleep(3)  # so a request is always under way when a host is drained
-    return HttpResponse("welcome")
+    return echo(request)
 
 
 settings.configure(ROOT_URLCONF=__name__, ALLOWED_HOSTS=["*"])
 urlpatterns = [
-    path("", lambda _: HttpResponse("welcome")),
+    path("", echo),
     path("slow", slow),
     path("admin/disks", lambda _: HttpResponse("confidential")),
 ]

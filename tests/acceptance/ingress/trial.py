@@ -146,7 +146,7 @@ class Trial:
                 gaps.append(_longest_failure_s(list(attempts)))
         failures = [failure for poster in posters for failure in poster.failures]
         shown = ", ".join(f"{gap:.2f}" for gap in gaps)
-        expect(not failures, f"requests through the balancer have failed: {failures[:5]}")
+        expect(not failures, f"requests have failed: {failures[:5]}; the address: {shown} s")
         expect(0 < max(gaps) < 1, f"the address took no connections for {shown} s")
         return f"none of {sum(x.count for x in posters)} POSTs failed; the address: {shown} s"
 
