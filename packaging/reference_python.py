@@ -128,6 +128,7 @@ SECTIONS: Final = {
         Item("muster.Task", bookkeeping="not_as_root"),
         Item("muster.Container", bookkeeping="resolve routed"),
         Item("muster.Route"),
+        Item("muster.MemberSchedule"),
         Item("muster.ConfigFile"),
         Item("muster.Health"),
         Item("muster.DataRules", bookkeeping="use use_wall"),

@@ -28,7 +28,14 @@ from muster_protocol.programs.exchange import (
     WorkerRenewal,
 )
 from muster_protocol.programs.members import digests_of
-from muster_protocol.programs.records import ConfigFile, Container, Health, Program, Schedule, Task
+from muster_protocol.programs.records import (
+    ConfigFile,
+    Container,
+    Health,
+    MemberSchedule,
+    Program,
+    Task,
+)
 from testkit.control_groups import delegated, remove
 
 pytestmark = [pytest.mark.integration, pytest.mark.thorough, pytest.mark.root]
@@ -328,7 +335,7 @@ def test_each_run_has_the_network_and_the_secrets_of_its_group(host: Host) -> No
     dump = "busybox wget -qO /dev/null http://db/busybox && cat /run/secrets/password"
     members = (
         member("db", "busybox httpd -h /bin; echo up; sleep 1000"),
-        member("dump", dump, schedule=Schedule(cron="0 3 * * *")),
+        member("dump", dump, schedule=MemberSchedule(cron="0 3 * * *")),
     )
     task = Task(members=members, has_network=True, secrets=("password",))
     leader = host.start()

@@ -45,10 +45,10 @@ from muster_protocol.programs.records import (
     DataRules,
     Dependencies,
     Health,
+    MemberSchedule,
     Program,
     ProgramName,
     Route,
-    Schedule,
     Task,
     VolumeVersion,
     Wall,
@@ -90,8 +90,8 @@ class DeclaredArtifact(Artifact, frozen=True, kw_only=True, forbid_unknown_field
     """An `Artifact` in a request."""
 
 
-class DeclaredSchedule(Schedule, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A `Schedule` in a request."""
+class DeclaredSchedule(MemberSchedule, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A `MemberSchedule` in a request."""
 
 
 class DeclaredTask(Task, frozen=True, kw_only=True, forbid_unknown_fields=True):

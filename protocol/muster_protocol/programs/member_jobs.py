@@ -12,7 +12,7 @@ from typing import Final
 from msgspec.structs import asdict, replace
 
 from muster_protocol.base.wire.framing import Decoder
-from muster_protocol.programs.records import Allocation, Program, Record, Schedule, Task
+from muster_protocol.programs.records import Allocation, MemberSchedule, Program, Record, Task
 from muster_protocol.types import UInt
 
 RUNS: Final = "\0runs/"
@@ -29,7 +29,7 @@ class MemberJob(Record, frozen=True, kw_only=True):
     """Identifies that run. It follows the store's revision, so it never repeats."""
     began_wall: float = 0.0
     """When the last finished run began, by the clock of its host's log."""
-    times: Schedule | None = None
+    times: MemberSchedule | None = None
     """The schedule that counts from `declared_wall`. None while the group is stopped."""
     declared_wall: float = 0.0
     asked_wall: float = 0.0

@@ -301,7 +301,7 @@ class ConfigFile(Record, frozen=True, kw_only=True):
     is_executable: bool = False
 
 
-class Schedule(Record, frozen=True, kw_only=True):
+class MemberSchedule(Record, frozen=True, kw_only=True):
     """When a member of a group runs. Each field means what it does in the `Program` of a job."""
 
     cron: str
@@ -394,7 +394,7 @@ class Task(Record, frozen=True, kw_only=True):
     is_migration: bool = False
     """If this member changes, the members before it run on, and those after it restart. The daemon
     sets `once` with it."""
-    schedule: Schedule | None = None
+    schedule: MemberSchedule | None = None
     """This member is a cron job. It does not start with its group."""
 
     @property

@@ -26,9 +26,9 @@ from muster_protocol.programs.records import (
     DataRules,
     Dependencies,
     Health,
+    MemberSchedule,
     Program,
     Route,
-    Schedule,
     Task,
 )
 from muster_protocol.programs.workloads import (
@@ -199,9 +199,9 @@ def _member(args: argparse.Namespace, local: LocalFiles) -> Task:
     return replace(task, name=args.name)
 
 
-def _schedule(member: argparse.Namespace, context: Context) -> Schedule | None:
+def _schedule(member: argparse.Namespace, context: Context) -> MemberSchedule | None:
     options = [
-        each for each in given(member, "program") if each.field in Schedule.__struct_fields__
+        each for each in given(member, "program") if each.field in MemberSchedule.__struct_fields__
     ]
     if not options:
         return None
@@ -210,7 +210,7 @@ def _schedule(member: argparse.Namespace, context: Context) -> Schedule | None:
     if member.port:
         raise UsageError("with `cron`, it serves nobody: leave out `port`")
     fields = fields_of(member, "program")
-    schedule = Schedule(**{each.field: fields[each.field] for each in options})
+    schedule = MemberSchedule(**{each.field: fields[each.field] for each in options})
     return replace(schedule, zone=member.zone or host_zone(context.environ.get("TZ", "")))
 
 

@@ -20,8 +20,8 @@ from muster_protocol.programs.records import (
     ConfigFile,
     Container,
     Health,
+    MemberSchedule,
     Program,
-    Schedule,
     Task,
 )
 
@@ -70,7 +70,7 @@ def _of_task(old: Task, new: Task) -> Iterator[str]:
     apart = ("container", "deps", "health", "environment", "secrets", "files", "members", "name")
     of_member = ("restart", "restarts_alone", "schedule")
     yield from _of_fields("task", old, new, but=(*apart, *of_member, "artifacts"))
-    yield from _of_fields("program", old.schedule, new.schedule or Schedule(cron=""))
+    yield from _of_fields("program", old.schedule, new.schedule or MemberSchedule(cron=""))
     policies = [
         each.restart or ("alone" if each.restarts_alone else "group") for each in (old, new)
     ]

@@ -13,8 +13,8 @@ from muster_protocol.programs.records import (
     PROGRAMS,
     Allocation,
     InstanceEnd,
+    MemberSchedule,
     Program,
-    Schedule,
     Task,
     record_bytes,
 )
@@ -53,7 +53,7 @@ async def test_a_failed_job_shows_its_exit_code_and_its_last_lines(daemon: Progr
 
 
 async def test_a_failed_member_shows_the_lines_of_that_run(daemon: ProgramsDaemon) -> None:
-    dump = Task(name="dump", command=("dump",), schedule=Schedule(cron="0 3 * * *"))
+    dump = Task(name="dump", command=("dump",), schedule=MemberSchedule(cron="0 3 * * *"))
     ended = InstanceEnd(node=daemon.node.me, epoch=7, code=3)
     job = MemberJob(allocation=Allocation(ended=ended), began_wall=2.0)
     records = StoredRecords(daemon.node)

@@ -8,11 +8,13 @@ from msgspec.structs import replace
 
 from muster.worker.instances import ExitStatus
 from muster_protocol.programs.exchange import Killed, RunOrder
-from muster_protocol.programs.records import Schedule, Task
+from muster_protocol.programs.records import MemberSchedule, Task
 from unit.daemon.worker.groups.test_group import Host, order
 
 DB = Task(name="db", command=("db",))
-DUMP = Task(name="dump", command=("dump",), schedule=Schedule(cron="0 3 * * *"), limit_s=100.0)
+DUMP = Task(
+    name="dump", command=("dump",), schedule=MemberSchedule(cron="0 3 * * *"), limit_s=100.0
+)
 MIGRATE = Task(name="migrate", command=("migrate",), once=True, is_migration=True)
 APP = Task(name="app", command=("app",))
 STACK = DB, DUMP, MIGRATE, APP
