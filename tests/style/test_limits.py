@@ -288,6 +288,9 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
         "use of a btrfs image": [100 * daemon("volumes.btrfs.upkeep:WARNING_FRACTION"),
                                  100 * daemon("volumes.btrfs.upkeep:PRUNING_FRACTION"),
                                  100 * daemon("volumes.btrfs.upkeep:PRUNING_GAIN_FRACTION")],
+        "manual snapshots, and those before new versions": [
+            daemon("volumes.btrfs.catalog:OCCASIONAL_SNAPSHOTS_MAX"),
+            daemon("volumes.btrfs.catalog:OCCASIONAL_KEEP_S_MIN")],
         "retained snapshots": [protocol("programs.rules.storage:RETAINED_MAX")],
         "time by which a btrfs replica can fall behind another one": [
             daemon("volumes.btrfs.catalog:PIN_EXPIRY_S"),
