@@ -130,10 +130,11 @@ class DurableBlobs:
         file = request.file
         digest = hashlib.sha256()
         done = 0
+        content = chunks()  # this may take long, and a server does not wait for an idle channel
         with self._channel() as channel:
             channel.send(request)
             channel.expect(Ready)
-            for chunk in chunks():
+            for chunk in content:
                 digest.update(chunk)
                 done += len(chunk)
                 if done > file.size:

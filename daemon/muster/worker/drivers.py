@@ -246,6 +246,9 @@ class AddressDriver(WorkloadDriver[workloads.Address]):
 
 class ContainerDriver(WorkloadDriver[Container]):
     async def why_not(self, check: CheckProgram) -> Reason:
+        if self.workload.pushed is not None:
+            reason = await self.host.why_unprepared(check)
+            return reason or await self.host.why_not_podman(check.task)
         containers = self.host.containers
         try:
             task = await containers.lookups.local.resolved(check.name, check.version, check.task)
@@ -285,6 +288,8 @@ class ContainerDriver(WorkloadDriver[Container]):
 
     async def _with_image(self, run: RunInstance, log: InstanceLog) -> Task:
         """The task with the image that this host runs for it. Errors: CannotStart."""
+        if self.workload.pushed is not None:
+            return run.task
         containers = self.host.containers
         local = containers.lookups.local
         tag = self.workload.image

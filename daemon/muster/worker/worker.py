@@ -31,6 +31,7 @@ from muster.worker.containers.image_lookups import ImageLookups
 from muster.worker.containers.networks import Networks
 from muster.worker.containers.podman import Podman
 from muster.worker.containers.podman_rules import PodmanRules
+from muster.worker.containers.pushed_images import PushedImages
 from muster.worker.drivers import Drivers
 from muster.worker.exec.service import ExecService
 from muster.worker.groups.group import Group
@@ -145,14 +146,6 @@ class Worker:
             environments=section.environments_dir or f"{Path(section.state_dir)}-environments",
         )
         self._open_python(section, environ)
-        self._fetches = Fetches(
-            self.commands,
-            self.processes,
-            has_blob=self._code.has_blob,
-            socket=config.control.socket,
-            clock=clock,
-            logger=logger,
-        )
         machine = WorkerMachine(
             facts=host_facts(section, gpus),
             fresh_id=lambda: SystemEntropy().token_bytes(16).hex(),
@@ -163,6 +156,15 @@ class Worker:
         self.driver = Driver(machine, name="worker", clock=clock, perform=self._perform)
         self._keepers = KeeperSocket(self.driver.complete, logger)
         self._open_containers(section, environ, cgroups)
+        self._fetches = Fetches(
+            self.commands,
+            self.processes,
+            PushedImages(self._podman, lambda: self._admission.section, clock),
+            has_blob=self._code.has_blob,
+            socket=config.control.socket,
+            clock=clock,
+            logger=logger,
+        )
         self.volumes = Volumes(
             section, clock=clock, report=self.driver.complete, request_stream=self._request_stream
         )

@@ -9,6 +9,8 @@ registry has, such as one built on each host, stays without a digest, and runs b
 
 A later declaration with the same tag keeps the digest. It changes only by `--pull`, or by a restart
 after somebody has pulled the tag by hand. Both make a new declaration, which can be rolled back.
+
+None of this applies to a pushed image. Its version names it by its id (`artifacts`).
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ from typing import Literal
 import msgspec
 from msgspec.structs import replace
 
-from muster_protocol.programs.records import Container, Program, Task
+from muster_protocol.programs.records import Container, Program, PushedImage, Task
 
 Source = Literal["tag", "digest", "host", "registry", "pull"]
 """What a host does for a lookup:
@@ -104,9 +106,27 @@ def is_pullable_tag(image: str) -> bool:
 
 
 def containers(task: Task) -> dict[str, Container]:
-    """A container for each image of a task. Members with one image have the same digest."""
+    """A container for each image that the hosts find by its name. Members with one image have the
+    same digest."""
     found = (each.container for each in (task, *task.members))
-    return {each.image: each for each in found if each is not None}
+    return {each.image: each for each in found if each is not None and each.pushed is None}
+
+
+def pushed_containers(task: Task) -> list[Container]:
+    """The containers of a task whose images travel as blobs."""
+    found = (each.container for each in (task, *task.members))
+    return [each for each in found if each is not None and each.pushed is not None]
+
+
+def pushed_images(task: Task) -> dict[PushedImage, str]:
+    """The images of a task that travel as blobs, each with one of its names."""
+    return {each.pushed: each.image for each in pushed_containers(task) if each.pushed}
+
+
+def architecture_of(machine: str) -> str:
+    """The name that images have for the processor that `uname -m` prints."""
+    names = {"x86_64": "amd64", "aarch64": "arm64", "i686": "386", "loongarch64": "loong64"}
+    return "arm" if machine.startswith("armv") else names.get(machine, machine)
 
 
 def is_unresolved(task: Task) -> bool:
@@ -171,7 +191,9 @@ def pinned(program: Program, digests: Mapping[str, str]) -> Program:
 
 def _changed(program: Program, change: Callable[[Container], Container]) -> Program:
     def of_task(task: Task) -> Task:
-        container = change(task.container) if task.container is not None else None
+        container = task.container
+        if container is not None and container.pushed is None:
+            container = change(container)
         return replace(task, container=container, members=tuple(map(of_task, task.members)))
 
     return replace(program, task=of_task(program.task))

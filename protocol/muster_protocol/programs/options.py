@@ -252,6 +252,10 @@ SECTIONS: Final[Mapping[str, tuple[Option, ...]]] = {
     "containers (Podman)": (
         Option("image", "container.image", "text", "IMAGE", scope="both", needs=f.GROUPS,
                help="run this container image; an optional COMMAND runs inside it"),
+        Option("push", "", "flag", scope="both", late="passed",
+               help="upload the image from this machine's Podman or Docker, without a registry"),
+        Option("secret-env", "container.secret_env", "pairs", "K=SECRET", scope="both",
+               needs=f.PUSHED_IMAGES, help="set a variable to the content of a --secret"),
         Option("volume", "container.volumes", "texts", "V", scope="both", podman="--volume",
                help="mount, such as /srv/shop:/data; --volume alone replicates nothing, so add "
                "--data for files that must fail over"),
@@ -329,6 +333,7 @@ TABLE_OPTIONS: Final = (
     Option("stored-code", "", "digest"),
     Option("stored-deps", "", "digest"),
     Option("stored-artifact", "", "artifacts", scope="both"),
+    Option("stored-image", "", "pairs", scope="both"),
     Option("stopped", "", "flag"),
 )  # fmt: skip
 """The keys of a table in a file."""
@@ -338,6 +343,7 @@ ROWS: Final = (
     # These fields follow from other options. The key is their name in messages.
     Option("members", "task.members", needs=f.GROUPS),
     Option("image", "task.container", needs=f.GROUPS),
+    Option("push", "container.pushed", needs=f.PUSHED_IMAGES),
     Option("network", "task.has_network", "switch", choices=("", "private"), needs=f.STACKS),
     Option("more data", "task.more_data", "texts", needs=f.VOLUME_MOVES),
     Option("port (published)", "container.publish", "texts"),

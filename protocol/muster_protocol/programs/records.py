@@ -241,6 +241,15 @@ class DataRules(Record, frozen=True, kw_only=True):
     """An `fsync` writes the tree log of btrfs, and does not commit a whole transaction."""
 
 
+class PushedImage(Record, frozen=True, kw_only=True):
+    """An image that travels as blobs. `id`: the digest of its configuration. `layers`: those of its
+    uncompressed layers, the lowest first. `architecture`: such as "amd64"."""
+
+    id: Digest
+    architecture: str
+    layers: tuple[Digest, ...] = ()
+
+
 class Container(Record, frozen=True, kw_only=True):
     """A container that Podman runs. `Task.command` has the arguments after the image."""
 
@@ -282,6 +291,10 @@ class Container(Record, frozen=True, kw_only=True):
     """Set by the cluster while it looks for the digest: where it looks."""
     routed: tuple[tuple[PortNumber, PortNumber], ...] = ()
     """Set by the cluster: each port that has a route, with the host port that leads to it."""
+    pushed: PushedImage | None = None
+    """Set by `muster run --push`. `image` is then only a label, which no host looks up."""
+    secret_env: dict[str, str] = {}
+    """Variables whose values are secrets, each with the name of its secret."""
 
     @property
     def has_own_ports(self) -> bool:

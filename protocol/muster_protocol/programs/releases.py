@@ -175,6 +175,9 @@ def _released(before: Task, after: Task, start_periods: list[float]) -> Task:
         image = new.image if is_retagged else container.image
         container = replace(container, image=image, digest=new.digest, resolve=new.resolve)
         container = replace(container, routed=new.routed)  # it follows from the routes
+        container = replace(container, secret_env=new.secret_env)
+        if container.pushed and new.pushed:  # whether it comes from a registry stays as it is
+            container = replace(container, pushed=new.pushed)
     agent = before.agent
     if agent and after.agent:
         agent = replace(after.agent, python=agent.python, keyed=agent.keyed)

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from muster_protocol.base import features
 from muster_protocol.programs.fronts import is_part
 from muster_protocol.programs.host_ports import binds_its_address
-from muster_protocol.programs.images import is_pinned
+from muster_protocol.programs.images import is_pinned, pushed_containers
 from muster_protocol.programs.ingress import is_issuer
 from muster_protocol.programs.options import ROWS
 from muster_protocol.programs.records import INGRESS_COMMAND, Program, Task
@@ -70,7 +70,8 @@ def _belongs_to_fronts(program: Program) -> bool:
 
 
 def _has_large_code(task: Task) -> bool:
-    return bool(task.blobs) and not any(each.artifacts for each in (task, *task.members))
+    has_artifacts = any(each.artifacts for each in (task, *task.members))
+    return bool(task.blobs) and not (has_artifacts or pushed_containers(task))
 
 
 def _has_data_or_job(group: Task) -> bool:

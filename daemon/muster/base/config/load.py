@@ -72,6 +72,7 @@ _HINTS: Final[Mapping[str, str]] = {
     "cluster.join": "a list of IP addresses or host names, with optional ports",
     "worker.users": "a list of users of this host",
     "worker.units": 'a list of services and mounts, such as ["nginx.service", "mnt-nas.mount"]',
+    "worker.pushed_images": 'a list of images, such as ["orders-*"]',
     "worker.images": 'a list of images, such as ["registry.example.org/*"]',
     "worker.data": 'a list of absolute paths, such as ["/srv/wiki"]',
     "worker.addresses": 'a list of addresses with prefix lengths, such as ["192.0.2.100/24"]',

@@ -33,6 +33,7 @@ RELOADED_BY_WORKER: Final = (
     "worker.users",
     "worker.units",
     "worker.images",
+    "worker.pushed_images",
     "worker.privileges",
     "worker.data",
     "worker.addresses",

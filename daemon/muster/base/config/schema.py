@@ -332,6 +332,8 @@ class WorkerSection(Section, frozen=True, kw_only=True):
     """The systemd units that the cluster may start and stop here."""
     images: Annotated[tuple[str, ...], msgspec.Meta(max_length=100)] = ()
     """The container images that the cluster may run here, as root; * stands for any text."""
+    pushed_images: Annotated[tuple[str, ...], msgspec.Meta(max_length=100)] = ()
+    """The same for images that clients upload with `--push` or `--build`, and name as they like."""
     privileges: Annotated[tuple[str, ...], msgspec.Meta(max_length=100)] = ()
     """Privileges for containers beyond Podman's defaults: capabilities such as NET_ADMIN,
     security options such as seccomp=unconfined, and ulimit=memlock; * stands for any text."""

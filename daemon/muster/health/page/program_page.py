@@ -34,7 +34,7 @@ from muster_protocol.control.routes import RouteRow, rules_in_words
 from muster_protocol.control.visibility import PROGRAM_PROBLEMS
 from muster_protocol.health.signs import format_value
 from muster_protocol.programs.conditions import Down, Impaired, serves
-from muster_protocol.programs.images import containers
+from muster_protocol.programs.images import containers, pushed_containers
 from muster_protocol.programs.options import option_of
 from muster_protocol.programs.records import Container, Program
 from muster_protocol.units import format_duration, format_number
@@ -111,6 +111,8 @@ def _facts(program: Program) -> dict[str, str]:
 
 
 def _image(container: Container | None) -> str:
+    if container and container.pushed:
+        return join(container.image, dim(f"pushed {container.pushed.id[:12]}"))
     return join(container.image, dim(container.digest[:DIGEST_CHARS])) if container else ""
 
 
@@ -244,7 +246,9 @@ def _history(view: PageView, details: ProgramDetails) -> Html:
     rows = []
     before: set[str] = set()
     for each in history.declarations:
-        images = list(map(_image, containers(each.program.task).values()))
+        task = each.program.task
+        pushed = {container.image: container for container in pushed_containers(task)}
+        images = list(map(_image, (*containers(task).values(), *pushed.values())))
         rows.append(
             [
                 f"Version {each.number}{' (current)' if each.number == history.current else ''}",

@@ -16,6 +16,7 @@ Allowed = dict[str, list[str]]
 
 OPTIONS: Final = {
     "images": ("--allow-image", "PATTERN", "container images, such as 'docker.io/library/*'"),
+    "pushed_images": ("--allow-pushed-image", "PATTERN", "uploaded images, such as 'orders-*'"),
     "addresses": ("--allow-address", "IP/PREFIX", "a floating IP address"),
     "data": ("--allow-data", "DIR", "volumes in this directory and below it"),
     "users": ("--allow-user", "NAME", "commands to run as this user, too"),

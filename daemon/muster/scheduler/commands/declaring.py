@@ -112,6 +112,7 @@ def declared(
 def _with_artifacts(task: Task, args: argparse.Namespace, uploads: Uploads) -> Task:
     tables = zip(task.members, getattr(args, "members", ()), strict=True)
     members = tuple(_with_artifacts(member, table, uploads) for member, table in tables)
+    task = replace(task, container=uploads.with_image(task.container, args))
     return replace(task, members=members, artifacts=uploads.artifacts(args))
 
 

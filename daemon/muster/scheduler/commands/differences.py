@@ -62,7 +62,10 @@ def _of_task(old: Task, new: Task) -> Iterator[str]:
     no_container = Container(image="")
     before = old.container or no_container
     after = new.container or no_container
-    yield from _of_fields("container", before, after)
+    yield from _of_fields("container", before, after, but=("pushed",))
+    if before.pushed != after.pushed:
+        ids = (each.pushed.id[:12] if each.pushed else NONE for each in (before, after))
+        yield f"pushed image: {' -> '.join(ids)}"
     if before.digest != after.digest and not after.resolve:
         yield f"image digest: {before.digest or NONE} -> {after.digest or NONE}"
     yield from _of_fields("agent", old.agent, new.agent)

@@ -16,6 +16,7 @@ from muster.control.cli.parser import SECONDS_MAX
 from muster.scheduler.commands.declaring import GROUP_NETWORK, declared, default_stop_s, from_table
 from muster.scheduler.commands.option_tables import STORED
 from muster.scheduler.commands.option_values import KINDS
+from muster.scheduler.commands.uploads import stored_image_entry
 from muster_protocol.control.programs import Declared
 from muster_protocol.errors import UsageError
 from muster_protocol.programs import declare, images, releases
@@ -130,6 +131,7 @@ def mismatch(name: str, program: Program, table: dict[str, Any], context: Contex
 def _table(program: Program, computed: dict[str, Any]) -> dict[str, Any]:
     """`computed` overrides the options' rows. A false value in it leaves the key out."""
     task = program.task
+    pushed = task.container.pushed if task.container else None
     has_stop_timeout = task.stop_within_s != default_stop_s(task)
     computed = computed | {
         "stop-after": has_stop_timeout and KINDS["time"].write(task.stop_within_s),
@@ -138,6 +140,7 @@ def _table(program: Program, computed: dict[str, Any]) -> dict[str, Any]:
         "stored-artifact": {
             name: f"{each.digest}/{each.file}".rstrip("/") for name, each in task.artifacts.items()
         },
+        "stored-image": pushed and stored_image_entry(pushed),
         "inline-file": list(map(_inline_file, task.files)),
     }
     table = {}

@@ -77,7 +77,7 @@ def _run(args: argparse.Namespace, context: Context) -> int:
         reason = packing.why_no_code(args.command)
         raise UsageError(reason or "give the program a name: muster run --name NAME -- COMMAND")
     _refuse_late_options(args, context)
-    if args.artifact and not args.replace:
+    if (args.artifact or args.push) and not args.replace:
         _refuse_existing(name, context)
     fields = declared(name, args, context)  # this may read a secret from the input
     refuse_input(context)

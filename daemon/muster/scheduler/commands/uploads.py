@@ -1,4 +1,4 @@
-"""Sends the artifacts and the large code of a declaration, and shows the progress."""
+"""Sends the artifacts, images and large code of a declaration, and shows the progress."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from msgspec.structs import replace
 
 from muster_protocol.errors import UsageError
 from muster_protocol.limits import VALUE_BYTES_MAX
-from muster_protocol.programs.artifacts import STORED_CODE_BYTES_MAX
+from muster_protocol.programs.artifacts import STORED_CODE_BYTES_MAX, image_digests
 from muster_protocol.programs.dependencies import with_digests
-from muster_protocol.programs.records import Artifact, Task
+from muster_protocol.programs.records import Artifact, Container, PushedImage, Task
 from muster_protocol.programs.rules.artifacts import why_no_names
 from muster_protocol.units import format_size
 
@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     import argparse
 
     from muster.control.cli.context import Context
+    from muster.scheduler.commands.images.local_image import LocalImage
 
 REDRAW_INTERVAL_S: Final = 0.1
 
@@ -51,6 +52,39 @@ class Uploads:
         self._context = context
         self.blobs: list[Upload] = []
         self.paths: set[str] = set()
+        self._images: dict[str, LocalImage] = {}
+
+    def with_image(self, container: Container | None, args: argparse.Namespace) -> Container | None:
+        """The container of a program or a member, with its pushed image if it has one.
+        `args.built`: the images that this command has built, by name. Errors: LocalError."""
+        stored = dict(getattr(args, "stored_image", ()))
+        if not (args.push or stored):
+            return container
+        if container is None:
+            raise UsageError("only a container has an image to push: name its `image`")
+        if stored and args.push:
+            raise UsageError("to push a new image, leave out `stored-image`")
+        if stored:
+            return replace(container, pushed=_stored_image(stored))
+        image = getattr(args, "built", {}).get(container.image) or self._find(container.image)
+        container = replace(container, pushed=image.pushed)
+        known = {blob.digest for blob in self.blobs}
+        self.blobs += [
+            Upload(what, digest, image.sizes[digest], partial(image.chunks, digest))
+            for digest, what in image_digests(Task(container=container)).items()
+            if digest not in known
+        ]
+        return container
+
+    def _find(self, name: str) -> LocalImage:
+        from muster.scheduler.commands.images.engines import find_image
+        from muster.scheduler.commands.images.local_image import LocalImage
+
+        if not name.isprintable():
+            raise UsageError(f"{name!r} is no name of an image")
+        if name not in self._images:
+            self._images[name] = LocalImage(name, *find_image(name, self._context.environ))
+        return self._images[name]
 
     def artifacts(self, args: argparse.Namespace) -> dict[str, Artifact]:
         """The artifacts of a program or a member. This reads all files. Errors: UsageError."""
@@ -92,6 +126,20 @@ class Uploads:
         task = with_digests(task, code=large.get("code", b""), lock=large.get("lock", b""))
         task = replace(task, blobs={each.digest: each.size for each in self.blobs})
         return task, {key: files[key] for key in files if key not in large} | {"blobs": self.blobs}
+
+
+def stored_image_entry(image: PushedImage) -> dict[str, str]:
+    """The value of `stored-image`, which names an image that the cluster already has."""
+    return {"id": image.id, "architecture": image.architecture, "layers": " ".join(image.layers)}
+
+
+def _stored_image(entry: dict[str, str]) -> PushedImage:
+    try:
+        if entry.keys() == set(PushedImage.__struct_fields__):
+            return msgspec.convert({**entry, "layers": entry["layers"].split()}, PushedImage)
+    except msgspec.ValidationError as error:
+        raise UsageError(f"stored-image: {error}") from error
+    raise UsageError("stored-image: expected id, architecture and layers, as muster export writes")
 
 
 def _is_large(content: bytes | None) -> bool:

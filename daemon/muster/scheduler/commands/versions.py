@@ -82,7 +82,7 @@ def _history_view(history: HistoryResult) -> list[Block]:
 
 def _images(declarations: list[DeclarationRow]) -> list[Block]:
     """The digest of each image of these versions, unless the user has written it."""
-    from muster_protocol.programs.images import containers
+    from muster_protocol.programs.images import containers, pushed_images
 
     rows = [
         [str(row.number), image, "not resolved" if each.resolve else each.digest or "not pinned"]
@@ -90,6 +90,12 @@ def _images(declarations: list[DeclarationRow]) -> list[Block]:
         for image, each in containers(row.program.task).items()
         if "@" not in image
     ]
+    rows += [
+        [str(row.number), name, f"pushed, with the id {image.id[:12]}"]
+        for row in declarations
+        for image, name in pushed_images(row.program.task).items()
+    ]
+    rows.sort(key=lambda row: int(row[0]))
     return ["", Table(["VERSION", "IMAGE", "DIGEST"], rows)] if rows else []
 
 

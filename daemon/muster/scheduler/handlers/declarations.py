@@ -57,6 +57,7 @@ from muster_protocol.programs.records import (
 )
 from muster_protocol.programs.requirements import ACCEPTED_EARLY, required_features
 from muster_protocol.programs.rules.storage import size_note
+from muster_protocol.programs.secret_variables import check_secret_variables
 from muster_protocol.scheduler.instances import may_move
 from muster_protocol.scheduler.route_problems import TOO_OLD, UPGRADE_INGRESS, has_old_ingress
 from muster_protocol.scheduler.stored import no_program
@@ -94,6 +95,8 @@ class DeclarationHandlers(LeaderHandlers):
             check_code(caller, before, params)
             await _check_kept(records, before, params)
             params, wanted = await self._with_kept_secrets(versions, params, wanted)
+            check_secret_variables(wanted.task, params.secrets)
+            await images.check_architectures(self._node, wanted, before)
             resolved, note = self._with_failure_action(
                 images.with_known_digests(wanted, versions), before
             )

@@ -15,6 +15,7 @@ from muster_protocol.base import features
 from muster_protocol.errors import Refused, UsageError
 from muster_protocol.programs import declare, images
 from muster_protocol.programs.images import HostFilter, HostImage, ImageLookup
+from muster_protocol.scheduler.placement import mismatch
 
 if TYPE_CHECKING:
     from muster.control.requests import Caller
@@ -43,6 +44,25 @@ def to_be_pinned(node: ProgramHandlerContext, after: Program, versions: Versions
     if is_known or after.alike_since or not features.DIGESTS.in_cluster(node.cluster_version()):
         return after
     return images.to_be_pinned(after, before)
+
+
+async def check_architectures(
+    node: ProgramHandlerContext, wanted: Program, before: Program | None
+) -> None:
+    """Errors: UsageError if no host that may run the program can run one of its new images."""
+    known = images.pushed_images(before.task) if before is not None else {}
+    pushed = images.pushed_images(wanted.task)
+    if pushed.keys() <= known.keys():
+        return
+    overview = await worker_link_of(node).overview(deadline=node.clock.now() + OVERVIEW_TIMEOUT_S)
+    names = node.names()
+    hosts = (h for h in overview.hosts if not mismatch(wanted, names.get(h.node, ""), h.labels))
+    offered = sorted({host.architecture for host in hosts if host.architecture})
+    for image, name in pushed.items():
+        if offered and image.architecture not in offered:
+            reason = f"{name} is built for {image.architecture}, but the hosts are "
+            reason += f"{' and '.join(offered)}: build it for the platform linux/{offered[0]}"
+            raise UsageError(reason)
 
 
 async def pulled(

@@ -10,6 +10,7 @@ import msgspec
 from muster.client._blob_channel import NoSpace
 from muster.client._durable import DurableBlobs
 from muster.client.blocking import Client
+from muster.worker.artifacts.image_loading import load_image
 from muster.worker.artifacts.orders import Exit, Order
 from muster.worker.artifacts.unpacking import publish, unpack
 from muster.worker.artifacts.verifying import FAILURES, verify
@@ -21,6 +22,9 @@ def main() -> Exit:
     order = msgspec.json.decode(sys.argv[1], type=Order)
     try:
         with Client(order.socket, name="muster-worker") as client:
+            if order.layers is not None:
+                load_image(order, DurableBlobs(client), _report)
+                return Exit.OK
             download = partial(DurableBlobs(client).download, order.owner, order.digest)
             if order.verifies:
                 code, text = verify(order, download)

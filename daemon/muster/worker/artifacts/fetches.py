@@ -3,6 +3,7 @@
 A child process does each transfer, and each check gets its present state, as for the build of an
 environment. So a host gets no instance before it has the files, and a missing blob never counts as
 a failure of the program. A directory is only a cache: the durable copies are the blob server's.
+A pushed image is fetched as a whole, into Podman. Its directory only records that.
 """
 
 from __future__ import annotations
@@ -30,7 +31,8 @@ from muster.worker.host.host_command import Account, Commands, ProcessSpec
 from muster.worker.instances import STOPPED_EARLY, CannotStart, OrderedInstance
 from muster.worker.python.environments import ABANDONED_AFTER_S, REPLY_TIMEOUT_S
 from muster_protocol.backoff import ExponentialBackoff
-from muster_protocol.programs.artifacts import named_digests
+from muster_protocol.programs.artifacts import file_digests
+from muster_protocol.programs.images import pushed_containers, pushed_images
 from muster_protocol.programs.loading import fetching
 from muster_protocol.programs.reasons import Code, Plain, Reason
 from muster_protocol.programs.records import Task
@@ -39,6 +41,7 @@ from muster_protocol.programs.wording import say
 if TYPE_CHECKING:
     from muster.base.logs import Logger
     from muster.base.world import Clock
+    from muster.worker.containers.pushed_images import PushedImages
     from muster.worker.host.processes import Processes
 
 FETCHES_MAX: Final = 4
@@ -73,6 +76,7 @@ class Fetches:
         self,
         commands: Commands,
         processes: Processes,
+        images: PushedImages,
         *,
         has_blob: Callable[[str, str], Awaitable[bool]],
         socket: str,
@@ -82,6 +86,7 @@ class Fetches:
         """`has_blob`: as in `CodeRequests`. `socket`: the daemon's control socket."""
         self._commands = commands
         self._processes = processes
+        self._images = images
         self._has_blob = has_blob
         self._socket = str(Path(socket).absolute())
         self._clock = clock
@@ -114,18 +119,20 @@ class Fetches:
         """Why this host does not have a program's blobs, or not yet; "" if it has."""
         try:
             needed = self._needed(name, task)
+            images = self._needed_images(name, task)
         except CannotStart as error:
             return Plain(str(error))
         await self._times.follow(name, version, task, needed)
         missing = []
+        for directory, what in images.items():  # without the lock, because Podman may hang
+            if directory in self._fetches or not await self._images.has(directory.tag):
+                fetch = self._fetches.get(directory)
+                missing.append((self._continued(fetch, directory, version, task), what))
         for directory, what in needed.items():
             async with self._directories:
                 fetch = self._fetches.get(directory)
                 if not await trio.to_thread.run_sync(os.path.isdir, directory.files):
-                    if fetch is None or (fetch.error and version > fetch.version):  # no backoff
-                        fetch = self._start(directory, version, task)
-                    fetch.checked = self._clock.now()
-                    missing.append((fetch, what))
+                    missing.append((self._continued(fetch, directory, version, task), what))
                 elif damage := self.scrubs.damaged.get(directory):
                     return say(Code.FETCH_FAILED, what=what, error=damage)
                 else:
@@ -148,12 +155,14 @@ class Fetches:
         check. `note` gets lines for its log. Errors: CannotStart."""
         run = instance.run
         needed = {} if run.task.members else self._needed(run.name, run.task)
+        images = self._needed_images(run.name, run.task)
+        awaited = needed | images  # a group fills its volumes from the images of its members
         with contextlib.ExitStack() as stack:
-            for directory in needed:
+            for directory in () if run.task.members else awaited:
                 self._in_use.append(directory)
                 stack.callback(self._in_use.remove, directory)
             next_note = 0.0
-            while needed and (reason := await self.check(run.name, run.version, run.task)):
+            while awaited and (reason := await self.check(run.name, run.version, run.task)):
                 if self._clock.now() >= next_note:
                     note(str(reason))
                     next_note = self._clock.now() + GRACE_S
@@ -169,11 +178,30 @@ class Fetches:
         return {
             self._commands.blob_directory(name, each, digest): what
             for each in [task.member(number) for number in range(len(task.members))] or [task]
-            for digest, what in named_digests(each).items()
+            for digest, what in file_digests(each).items()
             if digest in task.blobs
         }
 
+    def _needed_images(self, name: str, task: Task) -> dict[BlobDirectory, str]:
+        """The directories that stand for a task's pushed images. Errors: CannotStart."""
+        for container in pushed_containers(task):
+            self._images.admit(container)
+        root = self._commands.environments
+        return {
+            BlobDirectory(root, os.geteuid(), image.id, name): f"the image {label}"
+            for image, label in pushed_images(task).items()
+            if image.id in task.blobs
+        }
+
     # --- transfers ----------------------------------------------------------------------------
+
+    def _continued(
+        self, fetch: _Fetch | None, directory: BlobDirectory, version: int, task: Task
+    ) -> _Fetch:
+        if fetch is None or (fetch.error and version > fetch.version):  # no backoff
+            fetch = self._start(directory, version, task)
+        fetch.checked = self._clock.now()
+        return fetch
 
     def _start(self, directory: BlobDirectory, version: int, task: Task) -> _Fetch:
         self.scrubs.damaged.pop(directory, None)
@@ -184,15 +212,18 @@ class Fetches:
         return fetch
 
     async def _fetch(self, fetch: _Fetch, directory: BlobDirectory, task: Task) -> None:
-        is_code = directory.digest in named_digests(Task(agent=task.agent, deps=task.deps))
+        is_code = directory.digest in file_digests(Task(agent=task.agent, deps=task.deps))
         order = replace(self._order(directory), size=task.blobs[directory.digest], is_code=is_code)
+        for image in pushed_images(task):
+            if image.id == directory.digest:
+                order = replace(order, layers=tuple((x, task.blobs[x]) for x in image.layers))
         backoff_s = BACKOFF.first_s
         waited_s = 0.0
         with fetch.scope:
             await self._remove(directory.path)  # somebody may have deleted only its files
             while code := await self._attempt(fetch, order):
                 await self._remove(Path(order.stage))
-                if code == Exit.NO_SPACE and await self._evict(order, task):
+                if code == Exit.NO_SPACE and not order.layers and await self._evict(order, task):
                     continue
                 self._logger.warning("files.not-fetched", name=order.owner, why=fetch.step)
                 if code != Exit.UNREACHABLE or waited_s >= GRACE_S:
@@ -209,6 +240,8 @@ class Fetches:
 
     async def _verify(self, directory: BlobDirectory) -> tuple[int, str]:
         """Check and repair a directory. Returns the child's exit code and its last line."""
+        if await trio.to_thread.run_sync(directory.is_image):
+            return Exit.OK, ""  # its files are Podman's
         order = replace(self._order(directory), verifies=True)
         attempt = _Fetch(began=self._clock.now(), version=0)
         async with self._directories:
@@ -241,7 +274,7 @@ class Fetches:
             name=order.owner,
             argv=(sys.executable, "-P", "-m", BLOB_FETCH, msgspec.json.encode(order).decode()),
             account=Account("", os.geteuid(), os.getegid(), (), "/", "/bin/sh", "/"),
-            environment={},
+            environment={} if order.layers is None else self._images.environment,
             directory="/",
         )
         async with self._limiter:
@@ -287,11 +320,13 @@ class Fetches:
     async def _delete(self, directory: BlobDirectory) -> bool:
         stage = directory.new_stage()  # no half directory keeps its name
         try:
+            if await trio.to_thread.run_sync(directory.is_image) and directory not in self._in_use:
+                await self._images.remove(directory.tag)
             async with self._directories:
                 if directory in self._in_use:
                     return False
                 await trio.to_thread.run_sync(directory.path.rename, stage)
-        except OSError as error:
+        except (OSError, CannotStart) as error:
             self._logger.warning("files.not-deleted", why=str(error))
             return False
         self._found_at.pop(directory, None)

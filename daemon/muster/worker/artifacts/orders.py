@@ -21,6 +21,9 @@ class Order(msgspec.Struct, frozen=True, kw_only=True):
     uid: int
     verifies: bool = False
     """Check and repair the files in `target` instead. `size` is then 0, and `is_code` unknown."""
+    layers: tuple[tuple[str, int], ...] | None = None
+    """The blob is the configuration of an image. Load it into Podman, with the layers that have
+    these digests and sizes."""
 
 
 class Exit(enum.IntEnum):

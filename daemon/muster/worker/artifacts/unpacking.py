@@ -41,13 +41,7 @@ def unpack(
 ) -> None:
     """Fill the stage, in place of an earlier attempt. `only` chooses the members. Errors: NoSpace,
     OSError, TarError, BadZipFile, and those of `blob`."""
-    stage = Path(order.stage)
-    if stage.exists():
-        shutil.rmtree(stage)
-    os.umask(0o022)
-    for directory in (stage.parent.parent, stage.parent):
-        directory.mkdir(mode=0o711, parents=True, exist_ok=True)
-    stage.mkdir(mode=0o700)
+    stage = new_stage(order)
     (stage / FILES).mkdir()
     with tempfile.TemporaryFile(dir=stage) as reservation:
         writer = _Writer(Space(stage.parent, order.node), reservation.fileno(), report)
@@ -55,6 +49,18 @@ def unpack(
         for member in filter(only, _members(order, blob, writer)):
             writer.add(stage / FILES / member.name, member)
         libc.syncfs(reservation.fileno())
+
+
+def new_stage(order: Order) -> Path:
+    """Make the empty stage of an order. Errors: OSError."""
+    stage = Path(order.stage)
+    if stage.exists():
+        shutil.rmtree(stage)
+    os.umask(0o022)
+    for directory in (stage.parent.parent, stage.parent):
+        directory.mkdir(mode=0o711, parents=True, exist_ok=True)
+    stage.mkdir(mode=0o700)
+    return stage
 
 
 def publish(order: Order) -> None:

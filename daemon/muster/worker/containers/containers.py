@@ -49,10 +49,12 @@ from muster.worker.host.host_command import (
 )
 from muster.worker.instances import PAYLOAD, CannotStart
 from muster.worker.leftovers import LABEL
+from muster_protocol.errors import UsageError
 from muster_protocol.programs.artifacts import variable_of
 from muster_protocol.programs.exchange import RunInstance
 from muster_protocol.programs.reasons import Code, Plain, Reason
-from muster_protocol.programs.records import Health, Task
+from muster_protocol.programs.records import Container, Health, Task
+from muster_protocol.programs.secret_variables import secret_variables
 from muster_protocol.programs.wording import say
 
 SECRETS: Final = "/run/secrets"
@@ -121,7 +123,7 @@ class Containers:
         image is missing, Podman pulls it meanwhile."""
         if task.container is None:
             return Plain(await self.networks.why_not())
-        reason = why_not_allowed(task.container, section.images, section.privileges)
+        reason = why_not_allowed(task.container, section)
         reason = reason or self.podman.why_not()
         if task.gpus and not reason:
             _, version = await self.podman.ask("--version")
@@ -131,9 +133,10 @@ class Containers:
             return Plain(reason or self.lookups.why_unresolved(task.container.image)) or say(
                 Code.PULLING
             )
-        return Plain(reason) or await self._why_no_image(image_of(task.container))
+        return Plain(reason) or await self._why_no_image(task.container)
 
-    async def _why_no_image(self, image: str) -> Reason:
+    async def _why_no_image(self, container: Container) -> Reason:
+        image = image_of(container)
         try:
             output = await self.podman.inspect_image(image, INSPECT)
         except CannotStart as error:
@@ -141,6 +144,8 @@ class Containers:
         if output is not None:
             self._images[image] = _image(output)
             return ""
+        if container.pushed is not None:
+            return Plain(f"it has not fetched the pushed image {container.image}")
         if image not in self._pulling:
             self._pulling.add(image)
             self.podman.nursery.start_soon(self._pull, image)
@@ -205,6 +210,10 @@ class Containers:
         assert container is not None
         account = Accounts(["root"]).find("")
         socket = self._commands.tokens_socket
+        try:
+            of_secrets = secret_variables(container, run.secrets)
+        except UsageError as error:
+            raise CannotStart(str(error)) from error
         with (
             self._commands.secrets_of(run, account) as secrets,
             self._commands.token_of(run, account) as token,
@@ -214,6 +223,7 @@ class Containers:
                 secrets = _share(Path(secrets), readable)
             variables = {
                 **run.task.environment,
+                **of_secrets,
                 "MUSTER_PROGRAM": run.name,
                 "MUSTER_NODE": self._commands.node,
                 "MUSTER_EPOCH": str(run.epoch),

@@ -5,10 +5,12 @@ from __future__ import annotations
 import json
 import re
 import signal
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from fnmatch import fnmatchcase
 from typing import Final
 
+from muster.base.config.schema import WorkerSection
+from muster.worker.host.blob_files import PUSHED
 from muster.worker.host.cgroups import CPU_PERIOD_US, CPU_QUOTA_US_MIN
 from muster.worker.host.gpus import cdi_devices
 from muster.worker.instances import not_allowed
@@ -44,13 +46,21 @@ def run_arguments(task: Task) -> tuple[str, ...]:
 
 def image_of(container: Container) -> str:
     """The image that this host runs: by its digest, if the version has one."""
+    if container.pushed is not None:
+        return container.pushed.id
     return reference(container.image, container.digest)
 
 
-def why_not_allowed(container: Container, images: Sequence[str], allowed: Sequence[str]) -> str:
-    """Why the settings `images` and `privileges` refuse a container; "" if they allow it."""
+def why_not_allowed(container: Container, section: WorkerSection) -> str:
+    """Why this host's settings refuse a container; "" if they allow it."""
+    images = section.pushed_images if container.pushed else section.images
     if not any(fnmatchcase(container.image, pattern) for pattern in images):
-        return not_allowed(container.image, "images", images)
+        return not_allowed(
+            container.image, "pushed_images" if container.pushed else "images", images
+        )
+    if not container.pushed and container.image.startswith(PUSHED):
+        return f"{container.image} is the pushed image of a program: upload your own with `push`"
+    allowed = section.privileges
     for privilege in privileges(container):
         if not any(fnmatchcase(privilege, pattern) for pattern in allowed):
             return not_allowed(privilege, "privileges", allowed)

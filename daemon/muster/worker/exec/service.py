@@ -122,7 +122,7 @@ class ExecService(msgspec.Struct, eq=False, kw_only=True):
         """The settings may have changed since the program's start. Errors: CannotStart."""
         if (container := target.run.task.container) is not None:
             section = self.section()
-            if reason := why_not_allowed(container, section.images, section.privileges):
+            if reason := why_not_allowed(container, section):
                 raise CannotStart(reason)
             return in_container(self.podman, self.container_name(target), request)
         spec = program.spec

@@ -2,6 +2,7 @@
 
     blobs/UID-DIGEST-NAME/files/    one blob of the program NAME, for the user UID
     blobs/UID-DIGEST-NAME/checksums of these files; its time is that of their last check
+    blobs/UID-DIGEST-NAME/layers    in place of both: Podman has a pushed image with these layers
     blobs/.ANYTHING/                one that is being written or deleted, or the copy of one process
 
 They are beside the environments. Only the user can enter the outer directory. The files
@@ -28,6 +29,10 @@ from muster_protocol.limits import BLOB_RESERVE_BYTES
 BLOBS: Final = "blobs"
 FILES: Final = "files"
 CHECKSUMS: Final = "checksums"
+LAYERS: Final = "layers"
+
+PUSHED: Final = "localhost/muster-pushed/"
+"""The beginning of the tags of pushed images."""
 
 _NAME: Final = re.compile(r"(\d+)-([0-9a-f]{64})-(.+)")
 
@@ -47,6 +52,16 @@ class BlobDirectory(msgspec.Struct, frozen=True):
     @property
     def files(self) -> Path:
         return self.path / FILES
+
+    @property
+    def tag(self) -> str:
+        """For a pushed image: the name that protects it from `podman image prune`. Each program has
+        its own, so Podman deletes a shared image with the last one."""
+        return f"{PUSHED}{self.digest}:{self.owner.replace('@', '_at_')}"
+
+    def is_image(self) -> bool:
+        """Whether it stands for a pushed image. Blocks."""
+        return self.uid == os.geteuid() and os.path.lexists(self.path / LAYERS)
 
     def verified_wall(self) -> float:
         """When its files were unpacked, or last found intact. Blocks. Errors: OSError."""

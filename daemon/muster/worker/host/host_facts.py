@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 import psutil
@@ -10,6 +11,7 @@ from muster.base.config.schema import WorkerSection
 from muster.base.host_load import if_available
 from muster.worker.host.gpus import Gpus
 from muster_protocol.programs.exchange import HostFacts
+from muster_protocol.programs.images import architecture_of
 
 
 def host_facts(section: WorkerSection, gpus: Gpus) -> HostFacts:
@@ -22,4 +24,5 @@ def host_facts(section: WorkerSection, gpus: Gpus) -> HostFacts:
         cores=psutil.cpu_count() or 0,
         booted=psutil.boot_time(),
         gpus=gpus.devices,
+        architecture=architecture_of(os.uname().machine),
     )

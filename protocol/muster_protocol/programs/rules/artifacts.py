@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 
-from muster_protocol.programs.artifacts import ARTIFACTS_MAX, variable_of
+from muster_protocol.programs.artifacts import ARTIFACTS_MAX, BLOBS_MAX, named_digests, variable_of
 from muster_protocol.programs.records import Task
 from muster_protocol.programs.rules.broken import broken_if, first_broken, first_reason, repeated
 from muster_protocol.programs.workloads import has_own_process
@@ -15,6 +15,9 @@ def why_no_artifacts(task: Task) -> str:
     """Why a program or one of its members cannot have its artifacts."""
     if sum(len(each.artifacts) for each in (task, *task.members)) > ARTIFACTS_MAX:
         return f"a program has at most {ARTIFACTS_MAX} artifacts: put some into one directory"
+    if (count := len(named_digests(task))) > BLOBS_MAX:
+        limit = f"a program has at most {BLOBS_MAX} pushed images, layers and artifacts"
+        return f"{limit}, not {count}: let its images share a base, or join their layers"
     of_members = (_why_not(each, list(task.artifacts)) for each in task.members)
     return _why_not(task, []) or first_reason(of_members)
 

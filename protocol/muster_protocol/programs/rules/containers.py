@@ -96,12 +96,16 @@ def why_no_container(task: Task) -> str:
     entrypoint = container.entrypoint
     capabilities = (*container.cap_add, *container.cap_drop)
     both = [name for name in container.cap_add if name in container.cap_drop]
+    twice = repeated([*container.secret_env, *task.environment])
     signals = filter(None, [container.stop_signal])
     return first_broken(
         (
             re.fullmatch(IMAGE, container.image) is None,
             "an image has a name such as registry.example.org/shop:7",
         ),
+        broken_if(_why_not_pushed(container)),
+        _each(list(container.secret_env), r"[A-Za-z_][A-Za-z0-9_.-]*", "name for a variable"),
+        (twice, f"`secret-env` sets {twice}: leave that out of `env`"),
         (CONTROL_CHARACTER.search(container.network), "its network has a control character"),
         (entrypoint == () and not task.command, "without an `entrypoint`, it needs a command"),
         (entrypoint and not entrypoint[0].strip(), "the `entrypoint` begins with an empty word"),
@@ -122,6 +126,19 @@ def why_no_container(task: Task) -> str:
         _each(container.tmpfs, TMPFS, "tmpfs such as /tmp or /tmp:size=64m"),
         broken_if(_why_no_tmpfs(task, container)),
         broken_if(_why_no_ports(container)),
+    )
+
+
+def _why_not_pushed(container: Container) -> str:
+    if (image := container.pushed) is None:
+        return ""
+    return first_broken(
+        (
+            "@" in container.image or container.digest or container.resolve,
+            "a pushed image has no digest of a registry: name it by a tag",
+        ),
+        (not (image.id and all(image.layers)), "a pushed image needs the digests of its blobs"),
+        _each([image.architecture], r"[a-z0-9]{1,16}", "architecture such as amd64"),
     )
 
 

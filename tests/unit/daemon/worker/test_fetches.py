@@ -38,10 +38,17 @@ class Host:
         self.root = root
         self.has_copy = True
         self.has_blob = AsyncMock(return_value=True)
+        self.images = Mock()
         accounts = Accounts([pwd.getpwuid(os.geteuid()).pw_name])
         commands = Commands(accounts, node="n1", environ={}, secrets=root / "s", environments=root)
         self.fetches = Fetches(
-            commands, self, has_blob=self.has_blob, socket="", clock=TrioClock(), logger=Mock()
+            commands,
+            self,
+            self.images,
+            has_blob=self.has_blob,
+            socket="",
+            clock=TrioClock(),
+            logger=Mock(),
         )
 
     async def follow(self, command, on_line):

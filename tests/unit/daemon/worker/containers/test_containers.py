@@ -6,6 +6,7 @@ import signal
 
 import pytest
 
+from muster.base.config.schema import WorkerSection
 from muster.worker.containers.options import (
     container_name,
     run_arguments,
@@ -81,5 +82,6 @@ def test_podman_gets_the_options_that_only_it_can_show() -> None:
     ],
 )
 def test_a_host_has_to_allow_only_what_gives_a_privilege(fields: dict, needed: str) -> None:
-    why = why_not_allowed(Container(image=IMAGE, **fields), ["*"], ["NET_*", "label=disable"])
+    section = WorkerSection(images=("*",), privileges=("NET_*", "label=disable"))
+    why = why_not_allowed(Container(image=IMAGE, **fields), section)
     assert why.partition(" is not in [worker] privileges")[0] == needed

@@ -1,0 +1,1 @@
+"""Reads container images with the Podman or Docker of the client's machine."""
