@@ -13,6 +13,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
+from muster.compose.extension import extend
 from muster.compose.report import Report
 from muster.compose.services import COMPLETED, HEALTHY, Service
 from muster_protocol.programs.records import START_GRACE_S
@@ -35,14 +36,15 @@ RESTART_NOTES: Final = {
 
 
 def in_start_order(services: list[Service], report: Report) -> list[Service]:
-    """Also sets `once`, `restart` and `await-health`. A cycle is refused."""
+    """Also sets `migration`, `restart` and `await-health`. A cycle is refused."""
     awaited = []
     for service in services:
         conditions = [each.needs[service.name] for each in services if service.name in each.needs]
         if _set_kind(service, conditions, report):
             awaited.append(service)
     ordered: list[Service] = []
-    pending = {service.name: service for service in services}
+    jobs = [service for service in services if service.options.get("cron")]
+    pending = {service.name: service for service in services if service not in jobs}
     while pending:
         ready = [each for each in pending.values() if pending.keys().isdisjoint(each.needs)]
         if not ready:
@@ -56,13 +58,13 @@ def in_start_order(services: list[Service], report: Report) -> list[Service]:
             _note_waiting(service, ordered[at + 1 :], report)
         elif "health" in service.table and service is not ordered[-1]:
             service.table["await-health"] = False
-    return ordered
+    return ordered + jobs
 
 
 def _with_side_members_last(ordered: list[Service], awaited: list[Service]) -> list[Service]:
     """The group would never start if a member that is waited for needed a later one. So a service
     stays before such a member if that names it, or if it has mounts, as a database does."""
-    end = max((at + 1 for at, each in enumerate(ordered) if each.ports), default=0)
+    end = max((at + 1 for at, each in enumerate(ordered) if each.serves), default=0)
     head = ordered[:end]
     awaited_end = max((at for at, each in enumerate(head) if each in awaited), default=0)
     needed = [x for at, x in enumerate(head) if x in awaited or (x.mounts and at < awaited_end)]
@@ -70,7 +72,7 @@ def _with_side_members_last(ordered: list[Service], awaited: list[Service]) -> l
         others = (each for each in head if each not in needed)
         needed += [each for each in others if each.name in service.needs or _names(service, each)]
     for service in reversed(head):
-        may_serve = service.ports or not service.networks  # the host's network needs no `ports`
+        may_serve = service.serves or not service.networks  # the host's network needs no ports
         if may_serve or any(service.name in each.needs for each in needed):
             needed.append(service)
     return sorted(head, key=lambda each: each not in needed) + ordered[end:]
@@ -79,17 +81,25 @@ def _with_side_members_last(ordered: list[Service], awaited: list[Service]) -> l
 def _set_kind(service: Service, conditions: list[str], report: Report) -> bool:
     """`conditions`: those of its dependents. Returns whether the next member waits for it."""
     table = service.table
-    if COMPLETED in conditions:
+    if service.options.get("cron"):
+        if conditions:
+            report.refuse(f"{service.name}: depends_on", "no service can wait for one with `cron`")
+        if service.restart not in ("", "no"):
+            report.note("`restart` is ignored: it runs at the times of `cron`", service.name)
+        _drop_health(service, report)
+        return False
+    if COMPLETED in conditions or service.options.get("once") or service.options.get("migration"):
         if HEALTHY in conditions:
             report.refuse(f"{service.name}: depends_on", "others wait for its health and its end")
         table["once"] = True
+        if not service.options.get("once"):
+            table["migration"] = True
         what = "it runs at each start of the group, which fails if it does"
         report.note(f"`restart` becomes `once`: {what}", service.name)
-        if service.has_healthcheck:
-            report.note("`healthcheck` is ignored: the exit code counts", service.name)
-        for key in [key for key in table if key.startswith("health")]:
-            del table[key]
+        _drop_health(service, report)
         return True
+    if "health" in service.options:  # whether the next member waits depends on it
+        extend(table, {"health": service.options["health"]})
     table["restart"] = POLICIES[service.restart]
     if service.restart in RESTART_NOTES:
         report.note(f"`restart`: {RESTART_NOTES[service.restart]}", service.name)
@@ -103,6 +113,13 @@ def _set_kind(service: Service, conditions: list[str], report: Report) -> bool:
         what = "`depends_on` cannot wait for a disabled health check: add `health`"
         report.ask(what, service.name)
     return "health" in table and HEALTHY in conditions
+
+
+def _drop_health(service: Service, report: Report) -> None:
+    if service.has_healthcheck:
+        report.note("`healthcheck` is ignored: the exit code counts", service.name)
+    for key in [key for key in service.table if key.startswith("health")]:
+        del service.table[key]
 
 
 def _rank(service: Service, pending: dict[str, Service]) -> tuple[bool, ...]:

@@ -14,7 +14,8 @@ from typing import Any, Final
 
 import msgspec
 
-from muster.compose import values
+from muster.compose import builds, values
+from muster.compose.extension import EXTENSION
 from muster.compose.mounts import Paths, mount
 from muster.compose.report import Report
 from muster.compose.variables import interpolated, read_env_file
@@ -34,13 +35,16 @@ Keys = tuple[str, ...]
 
 class Project(msgspec.Struct, frozen=True):
     """`model`: for each of `SECTIONS`, its entries by name. `files`: those that were not
-    included."""
+    included. `extension`: the top-level `x-muster`."""
 
     name: str
     directory: str
     files: list[str]
     variables: Mapping[str, str]
     model: dict[str, dict[str, dict[str, Any]]]
+    extension: dict[str, Any] = {}
+    keeps_secrets: bool = False
+    """The cluster has its secrets, and their files may be missing here."""
 
 
 def load(
@@ -56,7 +60,9 @@ def load(
     name = _name([document for _, document in read], directory, variables, report)
     variables["COMPOSE_PROJECT_NAME"] = name
     loader = _Loader(Paths(directory, environ.get("HOME", "")), variables, report, ())
-    return Project(name, directory, files, variables, loader.model(read))
+    model = loader.model(read)
+    extension = model.pop(EXTENSION)
+    return Project(name, directory, files, variables, model, extension)
 
 
 def _variables(
@@ -82,7 +88,7 @@ def _with_override(files: Sequence[str], report: Report) -> list[str]:
     if len(files) > 1 or os.path.basename(files[0]) not in USUAL_FILES:
         report.note(f"{override} is not read, as with `docker compose -f`: name it to merge it")
         return list(files)
-    report.note(f"{override} is merged, as by `docker compose up` without -f")
+    report.ask(f"{override} is merged, as by `docker compose up` without -f")
     return [*files, override]
 
 
@@ -121,7 +127,7 @@ class _Loader:
             for keys in dropped:
                 _drop(model, keys)
             model = _merged(model, self._normalized(own, file))
-        return {section: model.get(section, {}) for section in SECTIONS}
+        return {section: model.get(section, {}) for section in (*SECTIONS, EXTENSION)}
 
     def _interpolated(self, value: Any, keys: Keys, dropped: list[Keys]) -> Any:
         """A copy without tags. `dropped` gets the places at which they were."""
@@ -176,6 +182,8 @@ class _Loader:
             with self._report.at(f"{file}: {key}"):
                 if key not in known and not key.startswith("x-"):
                     raise UsageError(values.unsupported(key, known))
+                if key == EXTENSION:
+                    model[key] = values.mapping(entries)
                 for name, entry in values.mapping(entries if key in SECTIONS else None).items():
                     with self._report.at(f"{key}: {name}"):
                         model[key][name] = self._entry(key, name, values.mapping(entry))
@@ -242,6 +250,7 @@ def _granted(value: Any, directory: str) -> dict[str, Any]:
 
 
 NORMAL_FORMS: Final[Mapping[str, Callable[[Any, Paths], Any]]] = {
+    "build": builds.normalized,
     "env_file": _env_files,
     "depends_on": _dependencies,
     "networks": _networks,
@@ -257,6 +266,8 @@ def _merged(base: Any, other: Any, keys: Keys = ()) -> Any:
     in_service = keys[2:] if keys[:1] == ("services",) else ()
     if in_service in (("command",), ("entrypoint",), ("healthcheck", "test")):
         return other
+    if (in_service or keys)[:1] == (EXTENSION,) and len(in_service or keys) == 2:
+        return base | other if isinstance(base, dict) and isinstance(other, dict) else other
     if in_service == ("environment",):
         return (base or {}) | other
     if isinstance(base, dict) and isinstance(other, dict):

@@ -64,6 +64,11 @@ class Report:
             f"{', '.join(services)}: {text}" if any(services) else text for text, services in notes
         ]
 
+    @property
+    def decisions(self) -> list[str]:
+        """Only the notes that need a decision."""
+        return self.notes[: len(self._decisions)]
+
     def spend(self, characters: int) -> None:
         """Errors: TooLarge."""
         self._work += characters

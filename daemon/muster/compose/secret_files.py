@@ -32,14 +32,15 @@ def place_secrets(service: Service, directory: str, report: Report) -> int:
             service.mounts.remove(mount)
             entry = f"{os.path.basename(mount.target)}={shown_path(mount.source, directory)}"
             service.table.setdefault("secret", []).append(entry)
+        elif not os.path.exists(mount.source):
+            report.refuse(f"{service.name}: secrets", f"{mount.source} does not exist")
         else:
             report.ask(f"`secrets`: {mount.target} {UNENCRYPTED}", service.name)
-    return sum(os.path.getsize(mount.source) for mount in fitting)
+    return sum(os.path.getsize(mount.source) for mount in fitting if os.path.exists(mount.source))
 
 
 def _fits(mount: Mount) -> bool:
-    return (
-        TARGET.fullmatch(mount.target) is not None
-        and os.path.isfile(mount.source)
-        and os.path.getsize(mount.source) < DECLARATION_BYTES_MAX
-    )
+    """A file is missing only if the cluster keeps its secret."""
+    path = mount.source
+    is_small = os.path.isfile(path) and os.path.getsize(path) < DECLARATION_BYTES_MAX
+    return TARGET.fullmatch(mount.target) is not None and (is_small or not os.path.exists(path))

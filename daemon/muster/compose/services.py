@@ -10,6 +10,8 @@ from decimal import Decimal
 from typing import Any, Final
 
 from muster.compose import values
+from muster.compose.builds import Build, build_of
+from muster.compose.extension import EXTENSION, options_of
 from muster.compose.mounts import Mount
 from muster.compose.project import Project
 from muster.compose.report import Report
@@ -152,10 +154,16 @@ def ports_of(value: Any) -> str:
 class Service:
     """`table` lacks what depends on the other services: mounts, names of ports, and the order.
     `needs`: the conditions of `depends_on`, by service. `links`: pairs of a service and an
-    alias. `secrets`: those of `mounts` that Compose calls so."""
+    alias. `secrets`: those of `mounts` that Compose calls so. `options`: its `x-muster`."""
 
-    def __init__(self, name: str, project: Project, report: Report) -> None:
+    def __init__(
+        self, name: str, project: Project, report: Report, *, builds: bool = False
+    ) -> None:
+        """`builds`: the command can build and push images."""
         self.name = name
+        self.options: dict[str, Any] = {}
+        self.build: Build | None = None
+        self._builds = builds
         self.table: dict[str, Any] = {"name": name, "image": "", "stop-after": "10s"}
         self.table["health"] = "image"
         self.has_healthcheck = False
@@ -176,9 +184,16 @@ class Service:
             for key, value in given.items()
             if value not in (None, {}) and (value != [] or key == "entrypoint")
         }
+        with report.at(f"{name}: {EXTENSION}"):
+            self.options = options_of(given.get(EXTENSION))
         self._read()
         if not self.table.get("env"):
             self.table.pop("env", None)
+
+    @property
+    def serves(self) -> bool:
+        """Whether clients reach it, through a port or a route."""
+        return bool(self.ports or self.options.get("route"))
 
     def _read(self) -> None:
         readers: dict[str, Callable[[Any], None]] = {
@@ -212,6 +227,8 @@ class Service:
                     readers[key](self._given[key])
                 elif key in MAPPED:
                     self._map(key, self._given[key])
+                elif key == "platform" and self._builds and "build" in self._given:
+                    pass  # `build_of` reads it
                 elif key in IGNORED:
                     self._note(f"`{key}` is ignored: {IGNORED[key]}")
                 elif key not in NO_EFFECT and not key.startswith("x-"):
@@ -227,12 +244,22 @@ class Service:
             self.table[name] = converted
 
     def _image(self, value: Any) -> None:
-        self.table["image"] = image_name(value)
+        is_local = self.build or self.options.get("push")
+        self.table["image"] = values.text(value) if is_local else image_name(value)
 
     def _build(self, _value: Any) -> None:
-        if not self._given.get("image"):
-            raise UsageError("each host must pull the same image: build and push it, and name it")
-        self._report.ask("`build` is ignored: each host pulls `image`, so push it first", self.name)
+        project = self._project
+        image = self._given.get("image")
+        if self._builds and self.options.get("push", True):
+            self.build = build_of(self._given, project.variables, project.model["secrets"])
+            self.table["image"] = values.text(image or f"{project.name}-{self.name}".lower())
+            self.table["push"] = True
+        elif not image:
+            how = "name its `image` in a registry, or let muster apply --build push it"
+            raise UsageError(f"each host must pull the same image: {how}")
+        elif "push" not in self.options:
+            what = "each host pulls `image`, so push it first. Or use muster apply --build"
+            self._report.ask(f"`build` is ignored: {what}", self.name)
 
     def _entrypoint(self, value: Any) -> None:
         self.table["entrypoint"] = values.words(value)
@@ -287,6 +314,8 @@ class Service:
             self._note("`healthcheck.start_interval` is ignored")
 
     def _ports(self, value: Any) -> None:
+        if self.options.get("port", "") is None:  # they are only for Compose
+            return
         for entry in values.sequence(value):
             with self._report.at(f"{self.name}: ports"):
                 self.ports.append(ports_of(entry))
@@ -304,7 +333,8 @@ class Service:
                 raise UsageError(f"{source} is not among the top-level {section}")
             if "file" not in entry or not entry.keys().isdisjoint(("external", "template_driver")):
                 raise UsageError(f"{source} is no `file`: write it into one")
-            if not os.path.exists(entry["file"]):
+            is_kept = section == "secrets" and self._project.keeps_secrets
+            if not (is_kept or os.path.exists(entry["file"])):
                 raise UsageError(f"{entry['file']} does not exist")
             self.mounts.append(Mount("file", entry["file"], os.path.normpath(target), ("ro",)))
             if section == "secrets":

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import posixpath
 import re
 import shlex
 from collections.abc import Sequence
@@ -11,11 +12,13 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from muster.compose import values
+from muster.compose.builds import Build
+from muster.compose.extension import EXTENSION, extend, keep_stored_secrets, options_of
 from muster.compose.order import in_start_order
 from muster.compose.project import Project
 from muster.compose.report import Report
 from muster.compose.secret_files import place_secrets
-from muster.compose.services import Service
+from muster.compose.services import Service, image_name
 from muster.compose.storage import Storage
 from muster.scheduler.commands.declaring import declared, from_table
 from muster_protocol.errors import UsageError
@@ -36,14 +39,20 @@ MEMBER_COST: Final = 256
 MOUNT_COST: Final = 32
 """A stored mount has at most so many bytes more than its paths."""
 
+UNREAD_IMAGE: Final = (("id", "0" * 64), ("architecture", "unknown"), ("layers", ""))
+"""Stands for a pushed image, so that a project is checked before it is built."""
+
 
 class Stack(msgspec.Struct, frozen=True):
-    """`table`: as `muster apply` reads it. `commands`: those that bring the existing data."""
+    """`table`: as `muster apply` reads it. `commands`: those that bring the existing data.
+    `builds`: by the names of their images. `to_copy`: as in `Storage`."""
 
     name: str
     table: dict[str, Any]
     program: Program
     commands: list[str]
+    builds: dict[str, Build]
+    to_copy: dict[str, tuple[str, str]]
 
 
 def stack_of(
@@ -52,11 +61,25 @@ def stack_of(
     report: Report,
     *,
     name: str,
-    data: str,
+    data: str | None,
     profiles: Sequence[str],
+    builds: bool = False,
 ) -> Stack:
-    """Errors: UsageError with all refusals; TooLarge."""
-    services = [Service(each, project, report) for each in _enabled(project, profiles, report)]
+    """`data` overrides that of `x-muster`. `builds`: the command can build and push images.
+    Errors: UsageError with all refusals; TooLarge."""
+    if not project.name:
+        raise UsageError("the project has no name with a-z or 0-9: set `name` in the file")
+    options: dict[str, Any] = {}
+    with report.at(EXTENSION):
+        given = dict(project.extension)
+        profiles = [*profiles, *values.texts(given.pop("profiles", None))]
+        options = options_of(given)
+        written = values.text(options.pop("data", None) or "")
+        data = data or written
+    data = posixpath.normpath(data or f"/srv/{name}")
+    enabled = _enabled(project, profiles, report)
+    services = [Service(each, project, report, builds=builds) for each in enabled]
+    built = _share_builds(services, report)
     _check_dependencies(services, project, report)
     _check_networks(services, project, report)
     _set_aliases(services, report)
@@ -66,16 +89,38 @@ def stack_of(
     storage = Storage(project, data, report)
     storage.place(services, file_bytes_max=_free_bytes(services, data) - secret_bytes)
     for service in services:
+        with report.at(f"{service.name}: {EXTENSION}"):
+            extend(service.table, service.options)
         _check_member(service, project, context, report)
+    if "data" in project.extension and not storage.is_used:
+        report.refuse(EXTENSION, "`data` has no effect: no service has a volume")
     report.end_if_refused()
     table: dict[str, Any] = {"data": data} if storage.is_used else {}
     if any(service.networks for service in services):
         table["network"] = "private"
+    extend(table, options)
     table["members"] = [service.table for service in services]
+    keep_stored_secrets(table)
     commands = [f"{storage.compose} stop"]
     if storage.is_used:
         commands += [f"mkdir -p {shlex.quote(data)}", *storage.commands]
-    return Stack(name, table, _program(name, table, project, context), commands)
+    program = _program(name, table, project, context)
+    return Stack(name, table, program, commands, built, storage.to_copy)
+
+
+def _share_builds(services: list[Service], report: Report) -> dict[str, Build]:
+    """The builds by image. A service that only names the image of another's build gets it, too."""
+    built: dict[str, Build] = {}
+    for service in services:
+        image = service.table["image"]
+        if service.build and built.setdefault(image, service.build) != service.build:
+            report.refuse(f"{service.name}: build", f"another service builds {image} differently")
+    names = {image_name(image).removesuffix(":latest"): image for image in built}
+    for service in services:
+        image = names.get(image_name(service.table["image"]).removesuffix(":latest"))
+        if image and not service.build and service.options.get("push", True):
+            service.table |= {"image": image, "push": True}
+    return built
 
 
 def _enabled(project: Project, profiles: Sequence[str], report: Report) -> list[str]:
@@ -186,20 +231,33 @@ def _free_bytes(services: list[Service], data: str) -> int:
 
 def _check_member(service: Service, project: Project, context: Context, report: Report) -> None:
     """By itself, so that the refusal names the service. `stack_of` then checks the whole group."""
-    of_the_group = ("once", "await-health", "file")
+    of_the_group = ("once", "migration", "await-health", "file", "artifact")
     table = {key: value for key, value in service.table.items() if key not in of_the_group}
     table["image"] = table["image"] or "refused"
     try:
+        from_table({"members": [service.table | table]})
+        if service.options.get("cron"):  # a group does not consist of jobs alone
+            return
         group = {"network": "private", "members": [table]}
         check_no_new_fault(_program("member", group, project, context))
     except UsageError as error:
-        report.refuse(service.name, str(error).removeprefix(f"{service.name}: "))
+        reason = str(error).removeprefix("member 1: ")
+        report.refuse(service.name, reason.removeprefix(f"{service.name}: "))
 
 
 def _program(name: str, table: dict[str, Any], project: Project, context: Context) -> Program:
-    """Errors: UsageError if `muster apply` would refuse it."""
+    """Errors: UsageError if `muster apply` would refuse it. This reads no image."""
     try:
-        fields = declared(name, from_table(table), context, directory=project.directory)
+        options = from_table(table)
+        for each in (options, *options.members):
+            if project.keeps_secrets:
+                each.secret = []
+            if any("=" not in text for text in each.secret):
+                raise UsageError("secret: name the file of each, as NAME=FILE")
+            if each.push and each.image:
+                each.push = False
+                each.stored_image = UNREAD_IMAGE
+        fields = declared(name, options, context, directory=project.directory)
         secrets = fields["secrets"]
         size = sum(map(len, secrets.values()))
         return completed(fields["program"], name=name, files=tuple(sorted(secrets)), size=size)

@@ -37,12 +37,14 @@ FILE_COST: Final = 64
 
 class Storage:
     """`commands`: those that bring the existing data into the directory `data`. `is_used`: a member
-    mounts something of it."""
+    mounts something of it. `to_copy`: the paths in it that lack files which the project has, each
+    with its service and its source."""
 
     def __init__(self, project: Project, data: str, report: Report) -> None:
         self.data = data
         self.commands: dict[str, None] = {}
         self.is_used = False
+        self.to_copy: dict[str, tuple[str, str]] = {}
         self._project = project
         self._report = report
         self._too_large: set[str] = set()
@@ -192,6 +194,8 @@ class Storage:
             self._report.ask(f"`volumes`: {shown} is not here, and {what}", service)
             self.commands[f"mkdir -p {shlex.quote(path)}"] = None
             return path
+        if _has_content(source):
+            self.to_copy[path] = service, shown
         what = "is now in the data directory: copy it there, also for a new installation"
         if source in self._too_large:
             what = (
@@ -203,6 +207,14 @@ class Storage:
         )
         self.commands[f"mkdir -p {parent} && cp -aT {real} {target}"] = None
         return path
+
+
+def _has_content(path: str) -> bool:
+    """Git keeps an empty directory only with a placeholder in it."""
+    try:
+        return not set(os.listdir(path)) <= {".gitkeep", ".gitignore", ".keep"}
+    except OSError:  # it is a file, or belongs to a container's user
+        return True
 
 
 def _cost(mount: Mount, bytes_max: int) -> float:

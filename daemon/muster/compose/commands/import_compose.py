@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import posixpath
 from typing import TYPE_CHECKING
 
 from muster.control.cli.context import Command, Exit
@@ -53,10 +52,7 @@ def run(args: argparse.Namespace, context: Context) -> int:
     try:
         project = load(args.files, args.env_file, context.environ, report)
         name = project.name if args.name is None else args.name
-        if not project.name:
-            raise UsageError("the project has no name with a-z or 0-9: set `name` in the file")
-        data = posixpath.normpath(args.data or f"/srv/{name}")
-        stack = stack_of(project, context, report, name=name, data=data, profiles=args.profile)
+        stack = stack_of(project, context, report, name=name, data=args.data, profiles=args.profile)
     except TooLarge as error:
         raise UsageError(f"{args.files[0]}: {error}") from error
     if args.data and "data" not in stack.table:

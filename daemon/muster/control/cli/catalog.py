@@ -19,7 +19,7 @@ GROUPS = {
     },
     "Run programs": {
         "run": ("scheduler.run", "deploy a service, container, cron job or agent with failover"),
-        "apply": ("scheduler.apply", "deploy or update the programs declared in a TOML file"),
+        "apply": ("compose.apply", "deploy or update the programs of a TOML or compose file"),
         "export": ("scheduler.export", "print the declarations of programs, for muster apply"),
         "ps": ("scheduler.program_status", "list programs with their status and hosts"),
         "where": ("scheduler.program_status", "show which hosts run a program"),

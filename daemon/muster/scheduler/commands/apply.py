@@ -1,17 +1,16 @@
-"""`muster apply`: declares all programs of a file at once."""
+"""Declares all programs of a file at once. The command begins in `compose.commands.apply`."""
 
 from __future__ import annotations
 
 import contextlib
 import os
 import re
-import shlex
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
-from muster.control.cli.context import Command, Exit
+from muster.control.cli.context import Exit
 from muster.control.cli.parser import Misused
 from muster.scheduler.commands import program_views as views
 from muster.scheduler.commands.declaring import declared, from_table, warn_of_zone
@@ -23,6 +22,7 @@ if TYPE_CHECKING:
 
     from muster.control.cli.context import Context
     from muster.control.cli.parser import Parser
+    from muster.scheduler.commands.images.local_image import LocalImage
     from muster_protocol.control.programs import ApplyResult, ProgramRow
     from muster_protocol.programs.records import Program
 
@@ -30,6 +30,7 @@ EXAMPLES = """
 muster apply programs.toml             # shows what it will change, and asks
 muster apply programs.toml </dev/null  # only shows it
 muster apply programs.toml --yes --prune
+muster apply compose.yaml --build      # builds, pushes and deploys a Compose project
 muster apply shop.toml --yes --keep-secrets  # in CI, which lacks the secrets
 """
 
@@ -43,6 +44,9 @@ program. No shell reads its command, and its keys are the options of muster run:
     memory = "200M"
     env = { LANG = "C.UTF-8" }
     secret = { password = "web.password" }    # a file beside this one
+
+A compose file becomes one group, and has these keys under x-muster. For a guide, see
+docs/programs/compose-projects.md.
 """
 
 
@@ -60,7 +64,7 @@ FILE_BYTES_MAX: Final = 16 * 1024 * 1024
 
 
 def arguments(parser: Parser) -> None:
-    parser.add_argument("file", metavar="FILE", help="a TOML file")
+    parser.add_argument("file", metavar="FILE", help="a TOML file, or a compose file")
     parser.add_argument("--prune", action="store_true", help="remove programs that it lacks")
     parser.add_argument(
         "--pull", action="store_true", help="run the images that the tags name in the registry now"
@@ -74,11 +78,17 @@ def arguments(parser: Parser) -> None:
     parser.epilog = HELP
 
 
-def run(args: argparse.Namespace, context: Context) -> int:
+def apply_tables(
+    args: argparse.Namespace,
+    context: Context,
+    tables: dict[str, Any],
+    built: Mapping[str, LocalImage] | None = None,
+) -> int:
+    """Show the plan, ask, and deploy. `built`: the images that this command has built, by name."""
     from muster.scheduler.commands.uploads import send_again
     from muster.scheduler.commands.waiting import call_with_retry
 
-    wanted = _read(args.file, context, keeps_secrets=args.keep_secrets)
+    wanted = _declared(args.file, tables, context, built or {}, keeps_secrets=args.keep_secrets)
     if args.keep_secrets and not any("kept_secrets" in fields for fields in wanted.values()):
         raise UsageError(f"--keep-secrets has no effect: no program in {args.file} has a secret")
     if args.prune and not wanted:  # perhaps it was not written completely
@@ -213,25 +223,35 @@ def _wait(
     return code
 
 
-def _read(file: str, context: Context, *, keeps_secrets: bool = False) -> dict[str, dict[str, Any]]:
-    """The parameters of `programs.put` for each program of the file. Errors: UsageError."""
+def read_tables(file: str) -> dict[str, Any] | None:
+    """The tables of a TOML file; None for a compose file. Errors: UsageError."""
     from muster.base.config.text_files import parse_toml, read_text, without_strings
-    from muster.scheduler.commands.pools import queues_of
-    from muster_protocol.programs.pools import QUEUE_MODULE
 
     text = read_text(file, bytes_max=FILE_BYTES_MAX)
     try:
         tables = parse_toml(text, file)
-    except MusterError as error:
-        if not (file.endswith((".yml", ".yaml")) or COMPOSE.search(text)):
-            raise
-        convert = f"muster import-compose {shlex.quote(file)} > stack.toml"
-        raise Misused(
-            f"{file}: muster apply reads TOML, not YAML", f"convert it: {convert}"
-        ) from error
+    except MusterError:
+        if file.endswith((".yml", ".yaml")) or COMPOSE.search(text):
+            return None
+        raise
     if odd := NON_DECIMAL.search(without_strings(text)):
         raise UsageError(f"{file}: write {odd[0]} in quotes: a program would get {int(odd[0], 0)}")
     _check_count(file, len(tables))
+    return tables
+
+
+def _declared(
+    file: str,
+    tables: dict[str, Any],
+    context: Context,
+    built: Mapping[str, LocalImage],
+    *,
+    keeps_secrets: bool,
+) -> dict[str, dict[str, Any]]:
+    """The parameters of `programs.put` for each program of the file. Errors: UsageError."""
+    from muster.scheduler.commands.pools import queues_of
+    from muster_protocol.programs.pools import QUEUE_MODULE
+
     wanted = {}
     faults = _Faults(file)
     for name, table in tables.items():
@@ -241,6 +261,7 @@ def _read(file: str, context: Context, *, keeps_secrets: bool = False) -> dict[s
             options = from_table(table)
             for each in (options, *options.members):
                 context.warn_of_repeats(each, f"{file}: [{name}]: ")
+                each.built = built
                 if keeps_secrets:
                     each.kept_secrets += tuple(text.partition("=")[0] for text in each.secret)
                     each.secret = []
@@ -352,6 +373,3 @@ class _Faults:
         """Errors: Misused if there are mistakes."""
         if self._hints:
             raise Misused("\n".join(self._hints), next(filter(None, self._hints.values()), ""))
-
-
-APPLY = Command(run, EXAMPLES, arguments)

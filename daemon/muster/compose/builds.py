@@ -1,0 +1,165 @@
+"""Reads the `build` of a service, and runs it with this machine's Podman or Docker."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+import re
+import subprocess
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, Final
+
+import msgspec
+
+from muster.compose import values
+from muster.compose.mounts import Paths
+from muster.scheduler.commands.images.engines import Engine
+from muster_protocol.errors import LocalError, UsageError
+
+REMOTE: Final = re.compile(r"[a-z][a-z0-9+.-]*://|git@|service:")
+
+BASE: Final = "x-directory"
+"""In a normalized `build`: the directory of its compose file."""
+
+REPEATED: Final = {
+    "target": "--target",
+    "network": "--network",
+    "shm_size": "--shm-size",
+    "cache_from": "--cache-from",
+    "cache_to": "--cache-to",
+}
+PAIRS: Final = {
+    "args": "--build-arg",
+    "labels": "--label",
+    "ssh": "--ssh",
+    "additional_contexts": "--build-context",
+}
+FLAGS: Final = {"no_cache": "--no-cache", "pull": "--pull"}
+OTHERS: Final = ("context", "dockerfile", "dockerfile_inline", "platforms", "secrets")
+IGNORED: Final = ("tags", "provenance", "sbom")
+"""These are about an image in a registry."""
+
+
+class Build(msgspec.Struct, frozen=True):
+    """Services with equal builds share one. `options` work with both engines. `inline`: the text of
+    the Dockerfile. `variables`: those that hold its secrets."""
+
+    context: str
+    options: tuple[str, ...] = ()
+    inline: str = ""
+    variables: tuple[tuple[str, str], ...] = ()
+
+
+def normalized(value: Any, paths: Paths) -> dict[str, Any]:
+    """The form in which the builds of several files can be merged. Errors: UsageError."""
+
+    def located(context: Any) -> str:
+        return str(context) if REMOTE.match(values.text(context)) else paths.absolute(context)
+
+    build = dict(values.mapping({"context": value} if isinstance(value, str) else value))
+    for key in PAIRS:
+        if not isinstance(build.get(key, {}), dict):
+            pairs = (each.partition("=") for each in values.texts(build[key]))
+            build[key] = {name: text if has_value else None for name, has_value, text in pairs}
+    if build.get("context") is not None:
+        build["context"] = located(build["context"])
+    if contexts := build.get("additional_contexts"):
+        build["additional_contexts"] = {name: located(contexts[name]) for name in contexts}
+    return build and build | {BASE: paths.directory}
+
+
+def build_of(
+    service: Mapping[str, Any], variables: Mapping[str, str], secrets: Mapping[str, Any]
+) -> Build:
+    """`secrets`: the top-level ones. Errors: UsageError."""
+    given = values.fields(service["build"], (*REPEATED, *PAIRS, *FLAGS, *OTHERS, *IGNORED))
+    context = given.get("context", service["build"][BASE])
+    platforms = values.texts(service.get("platform") or given.get("platforms"))
+    if len(platforms) > 1:
+        raise UsageError("a pushed image has one platform: choose it with the service's `platform`")
+    if any(each.startswith("service:") for each in given.get("additional_contexts", {}).values()):
+        raise UsageError("another service cannot be a context: use a stage of the same Dockerfile")
+    inline = values.text(given.get("dockerfile_inline", ""))
+    file = values.text(given.get("dockerfile", ""))
+    if inline and file:
+        raise UsageError("it has both `dockerfile` and `dockerfile_inline`: keep one")
+    if not REMOTE.match(context):  # Podman would prefer a Containerfile
+        file = os.path.join(context, file or "Dockerfile")
+    options = [f"--file={'-' if inline else file}"] if inline or file else []
+    options += [*(f"--platform={each}" for each in platforms), *_options(given, variables)]
+    passed: dict[str, str] = {}
+    options += [
+        _secret(x, secrets, variables, passed) for x in values.sequence(given.get("secrets"))
+    ]
+    if any("\0" in word for word in (context, *options, *passed.values())):
+        raise UsageError("there is a zero byte in it")
+    return Build(context, tuple(options), inline, tuple(passed.items()))
+
+
+def _options(given: Mapping[str, Any], variables: Mapping[str, str]) -> Iterator[str]:
+    for key, option in REPEATED.items():
+        yield from (f"{option}={each}" for each in values.texts(given.get(key)))
+    yield from (option for key, option in FLAGS.items() if values.flag(given.get(key, "no")))
+    for key, option in PAIRS.items():
+        for name, value in given.get(key, {}).items():
+            if value is not None:
+                yield f"{option}={name}={values.typed(value)}"
+            elif key != "args":
+                yield f"{option}={name}"
+            elif name in variables:
+                yield f"{option}={name}={variables[name]}"
+
+
+def _secret(
+    entry: Any, secrets: Mapping[str, Any], variables: Mapping[str, str], passed: dict[str, str]
+) -> str:
+    """The option for one secret. If a variable holds it, that is added to `passed`."""
+    long = {"source": entry} if isinstance(entry, str) else entry
+    given = values.fields(long, ("source", "target"))
+    name = values.text(given.get("source"))
+    option = f"--secret=id={values.text(given.get('target', name))}"
+    source = secrets.get(name, {})
+    if "file" in source:
+        return f"{option},src={source['file']}"
+    if (variable := values.text(source.get("environment", ""))) not in variables:
+        raise UsageError(f"the secret {name} needs a top-level `file`, or a set `environment`")
+    passed[variable] = variables[variable]
+    return f"{option},env={variable}"
+
+
+def run_build(build: Build, image: str, engine: Engine, show: Callable[[str], object]) -> str:
+    """Returns the id of the image. `show` gets the engine's lines. Errors: LocalError.
+
+    It does not get the tag `image`: on a host of the cluster, another program may run by that. Its
+    own tag keeps it in the engine's cache, so that the next build gives the same id.
+    """
+    if not (REMOTE.match(build.context) or os.path.isdir(build.context)):
+        raise UsageError(f"cannot build {image}: there is no directory {build.context}")
+    key = hashlib.sha256(os.fsencode(f"{image} {build.context}")).hexdigest()[:12]
+    tag = f"localhost/muster-build:{re.sub(r'[^A-Za-z0-9]', '-', image)[:100]}-{key}"
+    options = list(build.options)
+    if engine.name == "podman":  # its own format drops HEALTHCHECK and SHELL, and its caches differ
+        options = [each for each in options if not each.startswith("--cache-")]
+        options += ["--format=docker", "--layers"]
+    last = ""
+    with subprocess.Popen(  # noqa: S603 (no shell)
+        [engine.name, "build", f"--tag={tag}", *options, build.context],
+        env={**engine.environ, **dict(build.variables)},
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        errors="replace",
+    ) as process:
+        assert process.stdin is not None
+        assert process.stdout is not None
+        with contextlib.suppress(BrokenPipeError), process.stdin:  # its output says why it ended
+            process.stdin.write(build.inline)
+        for line in filter(None, map(str.rstrip, process.stdout)):
+            show(line)
+            last = line
+    if process.returncode:
+        raise LocalError(
+            f"cannot build {image}, so nothing changed: {last.removeprefix('Error: ')}"
+        )
+    return engine.image_id(tag)

@@ -1,0 +1,96 @@
+"""Prepares a compose project for `muster apply`: checks it, and then builds its images."""
+
+from __future__ import annotations
+
+import argparse
+import os
+from typing import Any
+
+from msgspec.structs import replace
+
+from muster.compose.builds import Build, run_build
+from muster.compose.project import load
+from muster.compose.report import Report, TooLarge
+from muster.compose.stack import Stack, stack_of
+from muster.compose.stack_file import ALWAYS
+from muster.control.cli.context import Context
+from muster.scheduler.commands.images.engines import engines
+from muster.scheduler.commands.images.local_image import LocalImage
+from muster.scheduler.commands.uploads import stored_image_entry
+from muster.scheduler.commands.waiting import call_with_retry
+from muster_protocol.errors import UsageError
+from muster_protocol.programs.images import pushed_containers
+from muster_protocol.programs.records import Task
+from muster_protocol.programs.rules.paths import mounts_of
+
+
+def prepared(
+    args: argparse.Namespace, context: Context
+) -> tuple[dict[str, Any], dict[str, LocalImage]]:
+    """The table of the group, and the images that were built for it. Errors: MusterError."""
+    if args.prune:
+        raise UsageError("--prune would remove all programs but this project: use muster rm")
+    if not os.path.isfile(args.file):
+        raise UsageError(f"{args.file}: a compose file cannot come from a pipe: save it first")
+    report = Report()
+    try:
+        project = load([args.file, *args.overrides], args.env_file, context.environ, report)
+        project = replace(project, keeps_secrets=args.keep_secrets)
+        stack = stack_of(
+            project,
+            context,
+            report,
+            name=project.name,
+            data=None,
+            profiles=args.profile,
+            builds=True,
+        )
+    except TooLarge as error:
+        raise UsageError(f"{args.file}: {error}") from error
+    if args.build and not stack.builds:
+        raise UsageError(f"--build has no effect: no service of {args.file} has a `build` to push")
+    rows = call_with_retry(context, context.client.programs.list).programs
+    deployed = next((x.program.task for x in rows if x.name == stack.name and x.program), Task())
+    _check_mounts(stack, deployed, report)
+    if not args.build:
+        _keep_images(stack, deployed, report)
+    report.end_if_refused()
+    for note in report.decisions if deployed.members else (*report.notes, *ALWAYS):
+        context.terminal.note(note)
+    return {stack.name: stack.table}, _built(stack, context) if args.build else {}
+
+
+def _check_mounts(stack: Stack, deployed: Task, report: Report) -> None:
+    """An empty folder of the volume would hide the image's files, as with the usual `.:/app`."""
+    if "data-from" in stack.table and not deployed.data:
+        return  # the user has copied them
+    in_use = {source for member in deployed.members for source in mounts_of(member).values()}
+    for path, (service, source) in stack.to_copy.items():
+        if path not in in_use:
+            how = "COPY code into the image and drop the mount; for data, use a named volume"
+            reason = f"the hosts lack the files of {source}, so it would be empty there: {how}"
+            report.refuse(f"{service}: volumes", reason)
+
+
+def _keep_images(stack: Stack, deployed: Task, report: Report) -> None:
+    """This machine's last build may be older than the one that a colleague has deployed."""
+    known = {each.image: each.pushed for each in pushed_containers(deployed)}
+    for member in stack.table["members"]:
+        if member.get("push") and member["image"] in stack.builds:
+            del member["push"]
+            if image := known.get(member["image"]):
+                member["stored-image"] = stored_image_entry(image)
+                report.ask("it keeps its deployed image: --build makes a new one", member["name"])
+            else:
+                report.refuse(member["name"], f"the cluster lacks {member['image']}: add --build")
+
+
+def _built(stack: Stack, context: Context) -> dict[str, LocalImage]:
+    engine = engines(context.environ)[0]
+    images: dict[Build, LocalImage] = {}
+    for name, build in stack.builds.items():
+        if build not in images:
+            context.terminal.note(f"building {name} with {engine.name}")
+            image_id = run_build(build, name, engine, context.terminal.note)
+            images[build] = LocalImage(name, engine, image_id)
+    return {name: images[build] for name, build in stack.builds.items()}
