@@ -72,6 +72,12 @@ TESTS: Final = {
         True,
         ("iproute2", "debootstrap", "systemd-container", "e2fsprogs", "mount"),
     ),
+    "project": Acceptance(
+        needs_root=True,
+        packages=("iproute2", "debootstrap", "systemd-container", "e2fsprogs", "mount"),
+        is_by_name=True,
+        needs_quiet=True,
+    ),
     "outages": Acceptance(
         "--short --clusters 1",
         True,

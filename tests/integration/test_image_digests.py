@@ -4,6 +4,7 @@ they are."""
 from __future__ import annotations
 
 import contextlib
+import os
 import re
 import shutil
 import signal
@@ -17,8 +18,10 @@ from integration.conftest import fresh_network
 from integration.test_containers import CONTAINERS_CONF, STORAGE_CONF, VERSION_2
 from integration.test_worker import Worker
 from muster.node.commands.local_cluster import LocalCluster, ask, wait_for
+from muster_protocol.programs.images import architecture_of
 from testkit import daemons
 from testkit.control_groups import delegated
+from testkit.image_archives import fake_docker, saved_image
 from testkit.registry import busybox_layer, serving
 
 pytestmark = [
@@ -98,7 +101,7 @@ def running():
     with contextlib.ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         registry = stack.enter_context(serving("127.0.0.1"))
-        settings = {"worker": {"images": ["*"]}}
+        settings = {"worker": {"images": ["*"], "pushed_images": ["own:*"]}}
         cluster = LocalCluster(directory, 2, founders=1, network=fresh_network(), settings=settings)
         stack.enter_context(cluster).start()
         cluster.wait_for_leader()
@@ -205,3 +208,42 @@ def test_the_healthcheck_of_an_oci_image_fails_a_deployment(site, monkeypatch):
     site.registry.push("ill:1", release=23)
     options = "--health=image", "--healthy-within=30s"
     assert "exit code 7" in site.deploy(f"{site.registry.name}/ill:1", *options, code=1)
+
+
+@pytest.fixture
+def built(tmp_path, monkeypatch):
+    """Gives the client a Docker with a release."""
+
+    def build(release, **fields):
+        fields.setdefault("architecture", architecture_of(os.uname().machine))
+        layers = [busybox_layer(), bytes(1024 * release)]  # the second is an empty archive
+        archive = saved_image(layers, config={"Env": [f"RELEASE={release}"]}, **fields)
+        for variable, value in fake_docker(tmp_path, archive).items():
+            monkeypatch.setenv(variable, value)
+
+    return build
+
+
+def test_a_pushed_image_replaces_no_tag_and_returns_after_it_was_pruned(site, built, tmp_path):
+    host = site.hosts[0]
+    host.build("localhost/own:1", release=9)
+    tagged = host.podman("images", "--quiet", "own:1")
+    built(1)
+    assert site.deploy("own:1", "--push", "--on", "n1").count("sent layer") == 2
+    built(2)
+    assert site.deploy("own:1", "--push", "--on", "n1").count("sent layer") == 1
+    assert host.podman("images", "--quiet", "own:1") == tagged
+    host.podman("image", "prune", "--all", "--force")
+    site.muster("rollback", "app")
+    (tmp_path / "secret").write_text("7\n")
+    secret = f"--secret=number={tmp_path}/secret", "--secret-env=RELEASE=number"
+    site.deploy("own:1", "--push", "--on", "n2", *secret)
+    site.started(1, 2, 1, 7)
+
+
+def test_a_pushed_image_needs_the_architecture_and_the_consent_of_a_host(site, built):
+    built(3, architecture="mips")
+    [line] = site.deploy("own:1", "--push", code=2).splitlines()
+    assert "own:1 is built for mips, but the hosts are" in line
+    built(3)
+    assert "not in [worker] pushed_images" in site.deploy("docker.io/library/a", "--push", code=1)

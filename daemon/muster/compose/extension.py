@@ -22,7 +22,7 @@ INNER_FLAGS: Final = {"secret": "stored", "inline-file": "executable"}
 OF_COMPOSE: Final = ("members", "units", "unit", "image", "name")
 
 
-def options_of(value: Any) -> dict[str, Any]:
+def options_of(value: Any, *, of_service: bool = False) -> dict[str, Any]:
     """The entries with the types of TOML. None removes a key. Errors: UsageError."""
     options = {}
     for key, entry in values.mapping(value).items():
@@ -30,6 +30,9 @@ def options_of(value: Any) -> dict[str, Any]:
             raise UsageError(f"{key}: the services of the file decide this")
         if key not in BY_KEY:
             raise UsageError(f"{key}: {values.unsupported(key, BY_KEY)}")
+        if BY_KEY[key].scope == ("program" if of_service else "member"):
+            place = f"the top-level {EXTENSION}" if of_service else f"the {EXTENSION} of a service"
+            raise UsageError(f"{key}: write it in {place}")
         try:
             options[key] = None if entry is None else _typed(key, entry)
         except UsageError as error:
@@ -64,6 +67,11 @@ def extend(table: dict[str, Any], options: Mapping[str, Any]) -> None:
             table[key] = _by_name(table[key]) | _by_name(value)
         else:
             table[key] = list(dict.fromkeys([*values.texts(table[key]), *values.texts(value)]))
+    if "secret-env" in options and "env" in table:  # the service's own value is for Compose
+        secret = _by_name(options["secret-env"])
+        table["env"] = {name: x for name, x in _by_name(table["env"]).items() if name not in secret}
+        if not table["env"]:
+            del table["env"]
 
 
 def keep_stored_secrets(table: dict[str, Any]) -> None:

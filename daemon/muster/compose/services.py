@@ -185,7 +185,7 @@ class Service:
             if value not in (None, {}) and (value != [] or key == "entrypoint")
         }
         with report.at(f"{name}: {EXTENSION}"):
-            self.options = options_of(given.get(EXTENSION))
+            self.options = options_of(given.get(EXTENSION), of_service=True)
         self._read()
         if not self.table.get("env"):
             self.table.pop("env", None)

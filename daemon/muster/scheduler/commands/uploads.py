@@ -172,6 +172,10 @@ def uploaded(context: Context, name: str, blobs: Sequence[Upload]) -> Iterator[N
                     was_sent = store.upload(name, content, blob.chunks, progress)
             except NoSpace as error:
                 raise NoSpace(f"{name}: {blob.what} does not fit: {error}", error.hint) from error
+            except KeyboardInterrupt:
+                how = "repeat the command to send the rest"
+                context.terminal.note(f"{name} is unchanged: its upload was interrupted; {how}")
+                raise
             if was_sent and not context.as_json:
                 context.terminal.note(f"{name}: sent {blob.what} ({format_size(blob.size)})")
         yield

@@ -38,7 +38,7 @@ class Host:
         self.root = root
         self.has_copy = True
         self.has_blob = AsyncMock(return_value=True)
-        self.images = Mock()
+        self.images = Mock(has=AsyncMock(return_value=False), remove=AsyncMock())
         accounts = Accounts([pwd.getpwuid(os.geteuid()).pw_name])
         commands = Commands(accounts, node="n1", environ={}, secrets=root / "s", environments=root)
         self.fetches = Fetches(

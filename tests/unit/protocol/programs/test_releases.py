@@ -28,7 +28,7 @@ AGENT = AgentCode(module="shop", digest="1")
 ALLOWED = {
     Program: {"on_failure", "healthy_within_s"},
     Task: {"command", "environment", "files", "secrets", "deps", "artifacts", "blobs"},
-    Container: {"digest", "resolve", "routed"},
+    Container: {"digest", "resolve", "routed", "secret_env"},
     AgentCode: {"module", "kind", "digest", "lock"},
 }
 SET_BY_THE_DAEMON = {

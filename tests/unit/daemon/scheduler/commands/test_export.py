@@ -188,7 +188,7 @@ def keys_of(table):
 @pytest.mark.parametrize("seed", range(2))
 def test_export_and_apply_change_nothing_for_generated_programs(site, seed):
     rng = random.Random(seed)
-    used = set()
+    used = {"push", "stored-image", "secret-env"}  # compose/commands/test_apply.py exports these
     for n in range(250):
         table = generated(rng, n)
         try:

@@ -1,0 +1,111 @@
+"""A small change of a large image: `--push` against `podman save | ssh podman load` (root).
+
+A booted laptop sends new builds to three booted hosts, by turns in each way. A time ends when the
+Podman of each host has the image. The bytes are all that the laptop's interface has sent meanwhile,
+with the requests, and the headers of TLS and TCP.
+"""
+
+from __future__ import annotations
+
+import argparse
+import functools
+import json
+import statistics
+import sys
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+from acceptance.catalog import require
+from acceptance.project.hosts import TIMEOUT_S, create_cluster, part_of, provision
+from acceptance.site.hosts import Host
+from systemd.containers import join_bridge
+from systemd.report import Report
+from systemd.runner import build_and_run, run_inside
+
+BASE: Final = """
+mkdir -p /srv/base/bin /srv/project/src && cd /srv && cp /bin/busybox base/bin/
+head -c {mb}000000 /dev/urandom | split -b 100k -a 4 - base/
+tar -cC base . | podman import -q - localhost/base && rm -r base
+head -c {kb}000 /dev/urandom | split -b 10k -a 4 - project/src/
+printf 'FROM localhost/base\\nCOPY src /src\\n' >project/Dockerfile
+mkdir -p /root/.ssh && ssh-keygen -q -t ed25519 -N '' -f /root/.ssh/id_ed25519
+"""
+BUILD: Final = "cd /srv/project && date +%s%N >src/main.py && podman build -q -t orders:7 ."
+PUSH: Final = """. /root/login; muster run --name orders --replace --detach --image orders:7 \
+--push --network none --init -- /bin/busybox sleep 86400"""
+STORE: Final = "/var/lib/containers/storage"
+
+
+def commands(hosts: Sequence[Host]) -> dict[str, str]:
+    ssh = "ssh -o StrictHostKeyChecking=accept-new"
+    loads = [f"podman save orders:7 | {ssh} {host.address} podman load -q" for host in hosts]
+    return {
+        "muster run --push": PUSH,
+        "ssh, host by host": " && ".join(loads),
+        "ssh, all at once": " & ".join([*loads, "wait"]),
+    }
+
+
+def release(hosts: Sequence[Host], laptop: Host, command: str) -> tuple[float, float]:
+    """Returns the seconds, and the sent bytes for each byte of the changed layer."""
+
+    def sent() -> int:
+        return int(laptop.run("cat /sys/class/net/host0/statistics/tx_bytes"))
+
+    def has_arrived() -> bool:
+        lists = (host.path(f"{STORE}/overlay-images/images.json") for host in hosts)
+        return all(each.exists() and image in each.read_text() for each in lists)
+
+    image = laptop.run(BUILD, timeout_s=TIMEOUT_S).split()[-1]
+    layers = json.loads(laptop.path(f"{STORE}/overlay-layers/layers.json").read_text())
+    laptop.run("sync -f /srv")
+    before = sent()
+    began = time.monotonic()
+    laptop.run(command, timeout_s=TIMEOUT_S)
+    laptop.until(has_arrived, TIMEOUT_S, "the image does not reach all hosts")
+    result = time.monotonic() - began, (sent() - before) / layers[-1]["diff-size"]
+    hosts[0].run("muster start orders", timeout_s=TIMEOUT_S)  # it waits for the rollout
+    return result
+
+
+def compare(
+    report: Report, machines: Sequence[Host], package: Path, args: argparse.Namespace
+) -> None:
+    *hosts, laptop = machines
+    join_bridge()
+    report.step("boot", lambda: provision(machines, package))
+    report.step("make the cluster", lambda: create_cluster(hosts, laptop))
+    laptop.run(BASE.format(mb=args.mb, kb=args.source_kb), timeout_s=TIMEOUT_S)
+    for host in hosts:
+        host.write("/root/.ssh/authorized_keys", laptop.read("/root/.ssh/id_ed25519.pub"))
+    report.step("the first push", lambda: f"{release(hosts, laptop, PUSH)[0]:.1f} s")
+    results: dict[str, list[tuple[float, float]]] = {}
+    for _ in range(args.rounds):
+        for name, command in commands(hosts).items():
+            results.setdefault(name, []).append(release(hosts, laptop, command))
+    for name, rounds in results.items():
+        times, ratios = zip(*rounds, strict=True)
+        spread = f"{statistics.median(times):.1f} s ({min(times):.1f} to {max(times):.1f})"
+        print(f"{name:18} {spread}, sent at most {max(ratios):.2f} times the changed layer")
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--mb", type=int, default=500, help="of the base image")
+    parser.add_argument("--source-kb", type=int, default=1000, help="of the layer that changes")
+    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--inside", nargs=2, type=Path, help=argparse.SUPPRESS)
+    args = parser.parse_args()
+    if min(args.mb, args.source_kb, args.rounds) < 1:
+        parser.error("--mb, --source-kb and --rounds must be positive")
+    part = part_of(functools.partial(compare, args=args))
+    if args.inside:
+        return run_inside(part, *args.inside)
+    require("project")
+    return build_and_run(part, "images")
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,1 @@
+"""A compose project is deployed and released by one command, without a registry."""

@@ -1,0 +1,170 @@
+"""`muster apply compose.yaml`, against the model of a cluster, with a fake Docker."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import tomllib
+from functools import partial
+from pathlib import Path
+
+import pytest
+import trio
+from msgspec.structs import replace
+
+from muster_protocol.access.rights import rights_of
+from muster_protocol.errors import Refused
+from muster_protocol.programs.records import (
+    DECODERS,
+    PROGRAMS,
+    Container,
+    Program,
+    PushedImage,
+    Task,
+)
+from muster_protocol.programs.releases import released
+from testkit.commandline import muster
+from testkit.image_archives import fake_docker, saved_image
+from testkit.program_cluster import ProgramsDaemon
+
+ROOT = Path(__file__).parents[5]
+
+
+class Project:
+    def __init__(self, daemon, engine):
+        self.model = ProgramsDaemon()
+        self.model.answer_at(daemon)
+        self.engine = engine
+        environ = fake_docker(engine, saved_image([b"base", b"code"])) | {"DB_PASSWORD": "p"}
+        self.muster = partial(muster, "--socket", str(daemon.path), environ=environ)
+
+    @contextlib.contextmanager
+    def uploaded(self, _context, name, blobs):
+        for blob in blobs:
+            trio.run(self.model.record_blob, name, blob.digest, blob.size)
+        yield
+
+    def apply(self, text, *options, code=0):
+        Path("compose.yaml").write_text(text)
+        done = self.muster("apply", "compose.yaml", *options)
+        assert done.code == code, done.stderr
+        return done.out + done.stderr
+
+    def stored(self):
+        [item] = trio.run(self.model.ask, "programs.export")
+        return DECODERS[PROGRAMS].decode(item.record)
+
+    def builds(self):
+        return (self.engine / "builds").read_text().splitlines()
+
+
+@pytest.fixture
+def project(daemon, tmp_path, monkeypatch):
+    (tmp_path / "orders").mkdir()
+    monkeypatch.chdir(tmp_path / "orders")
+    made = Project(daemon, tmp_path / "engine")
+    monkeypatch.setattr("muster.scheduler.commands.uploads.uploaded", made.uploaded)
+    monkeypatch.setattr("muster.scheduler.commands.apply._wait", lambda *_: 0)
+    return made
+
+
+def test_the_project_of_the_manual_is_built_once_and_then_unchanged(project):
+    page = (ROOT / "docs/programs/compose-projects.md").read_text(encoding="utf-8")
+    text = re.findall(r"(?s)```yaml\n(.*?)```", page)[0]
+    project.apply(text, "--build", "--yes")
+    stored = project.stored()
+    db, migrate, web, dump = stored.task.members
+    assert len(project.builds()) == 1
+    assert migrate.container.pushed == web.container.pushed != db.container.pushed
+    assert (migrate.is_migration, dump.schedule.cron) == (True, "0 3 * * *")
+    assert (stored.routes[0].member, web.container.publish) == ("web", ())
+    project.apply(text, "--build")  # a change would need --yes
+    fake_docker(project.engine, saved_image([b"base", b"new code"]))
+    assert "keeps its deployed image" in project.apply(text)
+    assert "member web: pushed image: " in project.apply(text, "--build", code=2)
+
+
+def test_a_variable_takes_a_stored_secret_and_an_export_keeps_both_it_and_the_image(project):
+    text = "services: {web: {build: ., x-muster: {secret-env: {URL: url}}}}\n"
+    with_file = text + "x-muster: {secret: {url: file}}"
+    assert "no stored secret 'url'" in project.apply(text, "--build", code=2)
+    Path("file").write_text("two\nlines")
+    assert "not one line" in project.apply(with_file, "--build", code=2)
+    Path("file").write_text("postgres://\n")
+    project.apply(with_file, "--build", "--yes")
+    Path("file").unlink()
+    project.apply(text)
+    project.apply(with_file, "--keep-secrets")
+    exported = project.muster("export")
+    assert (exported.code, exported.stderr) == (0, "")
+    Path("all.toml").write_text(exported.out)
+    assert project.muster("apply", "all.toml").code == 0
+    Path("all.toml").write_text(exported.out.replace("[orders", "[other"))
+    assert "has not stored layer 1" in project.muster("apply", "all.toml").stderr
+    assert "is for a compose project" in project.muster("apply", "all.toml", "--build").stderr
+
+
+def test_a_later_file_overrides_builds_and_options(project):
+    Path("web").mkdir()
+    Path("prod.yaml").write_text(
+        "services: {web: {build: {target: prod, args: {A: 2}}, x-muster: {init: no, env: {B: 1.10}}}}"
+    )
+    text = """services:
+      web:
+        build: {context: web, args: [A=1, DB_PASSWORD, UNSET]}
+        image: shop
+        environment: [A=a]
+        x-muster: {init: true}
+      mail: {image: "shop:latest"}"""
+    project.apply(text, "prod.yaml", "--build", "--yes")
+    [build] = project.builds()
+    context = Path("web").absolute()
+    options = "--target=prod --build-arg=A=2 --build-arg=DB_PASSWORD=p"
+    assert build.startswith("build --tag=localhost/muster-build:")
+    assert build.endswith(f"--file={context}/Dockerfile {options} {context}")
+    web, mail = project.stored().task.members
+    assert (web.environment, web.container.init) == ({"A": "a", "B": "1.10"}, False)
+    assert mail.container == web.container
+
+
+@pytest.mark.parametrize(
+    ("service", "option", "reason"),
+    [
+        ("build: .", "--yes", "web: the cluster lacks orders-web: add --build"),
+        ("build: .", "--prune", "--prune would remove all"),
+        ("image: a", "--build", "--build has no effect"),
+        ("build: gone", "--build", "there is no directory"),
+        ("build: {platforms: [a, b]}", "--build", "web: build: a pushed image has one platform"),
+        ("build: {secrets: [a]}", "--build", "web: build: the secret a needs"),
+        ("build: ., volumes: ['.:/app']", "--build", "web: volumes: the hosts lack the files"),
+        ("build: ., x-muster: {rout: a}", "--build", "web: x-muster: rout: .*route"),
+        ("build: ., x-muster: {init: 7}", "--build", "web: x-muster: init: '7' is neither"),
+        ("build: ., x-muster: {fence: yes}", "--build", "web: x-muster: fence: .*top-level"),
+    ],
+)
+def test_a_mistake_is_refused_before_any_build(project, service, option, reason):
+    assert re.search(reason, project.apply(f"services: {{web: {{{service}}}}}", option, code=2))
+    assert not (project.engine / "builds").exists()
+
+
+def test_a_failed_build_changes_nothing(project):
+    (project.engine / "fails").touch()
+    output = project.apply("services: {web: {build: .}}", "--build", "--yes", code=1)
+    assert "cannot build orders-web, so nothing changed: no such base" in output
+
+
+def test_an_import_takes_the_options_too(project):
+    Path("c.yaml").write_text("services: {a: {image: a, x-muster: {push: on}}}\nx-muster: {on: n1}")
+    output = project.muster("import-compose", "c.yaml").out
+    table = tomllib.loads(output)["orders"]
+    assert (table["on"], table["members"][0]["push"]) == ("n1", True)
+
+
+def test_a_limited_deploy_pushes_only_where_the_image_is_pushed_already():
+    pulled = Container(image="registry.example.org/shop:1")
+    pushed = [replace(pulled, pushed=PushedImage(id=x * 64, architecture="amd64")) for x in "12"]
+    of_registry, one, two = (Program(task=Task(container=each)) for each in (pulled, *pushed))
+    release = partial(released, rights_of(["deploy:shop"]), who="ci")
+    assert release(one, two) == two
+    with pytest.raises(Refused, match="`push`"):
+        release(of_registry, one)
