@@ -58,7 +58,10 @@ def in_start_order(services: list[Service], report: Report) -> list[Service]:
             _note_waiting(service, ordered[at + 1 :], report)
         elif "health" in service.table and service is not ordered[-1]:
             service.table["await-health"] = False
-    return ordered + jobs
+    for job in jobs:  # a release of a member before it has to wait for its run
+        needed = (at for at, x in enumerate(ordered) if x.name in job.needs or _names(job, x))
+        ordered.insert(max(needed, default=len(ordered)) + 1, job)
+    return ordered
 
 
 def _with_side_members_last(ordered: list[Service], awaited: list[Service]) -> list[Service]:

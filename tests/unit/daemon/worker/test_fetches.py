@@ -15,7 +15,7 @@ from muster.worker.artifacts.fetches import Fetches
 from muster.worker.artifacts.file_times import FileTimes
 from muster.worker.artifacts.orders import Exit, Order
 from muster.worker.artifacts.scrubs import POLL_INTERVAL_S
-from muster.worker.host.blob_files import listed
+from muster.worker.host.blob_files import LAYERS, listed
 from muster.worker.host.host_command import Accounts, Commands
 from muster.worker.instances import ExitStatus, OrderedInstance
 from muster_protocol.base.wire.framing import encode
@@ -23,7 +23,7 @@ from muster_protocol.blobs.durable.copies import HostReport, Survey
 from muster_protocol.blobs.durable.problems import damage_problems
 from muster_protocol.programs.exchange import RunInstance
 from muster_protocol.programs.reasons import Code, code_of
-from muster_protocol.programs.records import Artifact, Task
+from muster_protocol.programs.records import Artifact, Container, PushedImage, Task
 from muster_protocol.worker.messages import FILES_VERIFIED, VerifyFiles
 
 
@@ -60,6 +60,8 @@ class Host:
             on_line("no space" if self.has_copy else "no copy")
             return ExitStatus(Exit.NO_SPACE if self.has_copy else Exit.UNREACHABLE)
         await trio.to_thread.run_sync(os.makedirs, f"{order.target}/files")
+        if order.layers is not None:
+            await trio.Path(order.target, LAYERS).touch()
         return ExitStatus(Exit.OK)
 
     def digits(self):
@@ -179,3 +181,14 @@ async def test_only_a_rollback_gives_files_new_times(host, autojump_clock, is_ne
     else:
         await host.fetches.check("app", 4, task_of("1"))
     assert (good.files / "page").stat().st_mtime > (bad.files / "page").stat().st_mtime == 2
+
+
+async def test_a_pushed_image_leaves_podman_when_no_version_names_it(host, autojump_clock):
+    container = Container(image="app", pushed=PushedImage(id="1" * 64, architecture="amd64"))
+    assert not await host.fetches.check("app", 1, Task(container=container, blobs={"1" * 64: 1}))
+    await trio.sleep(100)
+    host.images.remove.assert_not_awaited()
+    host.has_blob.return_value = False
+    await trio.sleep(20)
+    host.images.remove.assert_awaited_once_with(f"localhost/muster-pushed/{'1' * 64}:app")
+    assert not host.digits()

@@ -73,7 +73,7 @@ def test_the_project_of_the_manual_is_built_once_and_then_unchanged(project):
     text = re.findall(r"(?s)```yaml\n(.*?)```", page)[0]
     project.apply(text, "--build", "--yes")
     stored = project.stored()
-    db, migrate, web, dump = stored.task.members
+    db, dump, migrate, web = stored.task.members
     assert len(project.builds()) == 1
     assert migrate.container.pushed == web.container.pushed != db.container.pushed
     assert (migrate.is_migration, dump.schedule.cron) == (True, "0 3 * * *")
@@ -107,7 +107,8 @@ def test_a_variable_takes_a_stored_secret_and_an_export_keeps_both_it_and_the_im
 def test_a_later_file_overrides_builds_and_options(project):
     Path("web").mkdir()
     Path("prod.yaml").write_text(
-        "services: {web: {build: {target: prod, args: {A: 2}}, x-muster: {init: no, env: {B: 1.10}}}}"
+        "services: {web: {build: {target: prod, args: {A: 2}}, "
+        "x-muster: {init: no, env: {B: 1.10}}}}"
     )
     text = """services:
       web:

@@ -60,16 +60,17 @@ def test_two_engines_with_different_images_of_one_name_need_a_choice(tmp_path):
 @pytest.mark.root
 @pytest.mark.skipif(not shutil.which("podman"), reason="needs podman")
 @pytest.mark.parametrize("driver", ["overlay", "vfs"])
-def test_podman_exports_an_image_only_if_its_storage_cannot_be_read(tmp_path, driver):
+def test_podman_exports_an_image_only_if_its_storage_cannot_be_read(tmp_path, monkeypatch, driver):
     with tempfile.TemporaryDirectory(dir="/dev/shm") as store:  # an overlay holds no other one
         settings = tmp_path / "storage.conf"
         settings.write_text(
             f'[storage]\ndriver = "{driver}"\ngraphroot = "{store}/a"\nrunroot = "{store}/b"'
+            '\n[storage.options.overlay]\nskip_mount_home = "true"'
         )
         environ = os.environ | {"CONTAINERS_STORAGE_CONF": str(settings), "MUSTER_ENGINE": "podman"}
         command = ["podman", "import", "--quiet", "-", "localhost/shop"]
         subprocess.run(command, input=busybox_layer(), env=environ, check=True)
         if driver == "overlay":
-            environ["TMPDIR"] = str(tmp_path / "missing")  # an export would fail
+            monkeypatch.setattr(ImageArchive, "__init__", None)  # an export would fail
         image = LocalImage("shop", *find_image("shop", environ))
         assert b"".join(image.chunks(*image.pushed.layers)) == busybox_layer()
