@@ -60,6 +60,7 @@ nav:
       - Artifacts: docs/programs/artifacts.md
       - Groups: docs/programs/groups.md
       - Exec: docs/programs/exec.md
+      - Compose projects: docs/programs/compose-projects.md
       - Compose files: docs/programs/compose-files.md
       - Web stack: docs/programs/web-stack.md
       - Routes: docs/programs/routes.md

@@ -19,7 +19,7 @@ libraries=$(ldd /usr/bin/python3 /usr/lib/python3.11/lib-dynload/*.so psycopg2/*
     grep -o '/[^ ]* (0x' | cut -d' ' -f1 | sort -u)
 packages=$(realpath django asgiref sqlparse pytz psycopg2 gunicorn pkg_resources)
 tar -ch --exclude=contrib --exclude=LC_MESSAGES /usr/bin/python3 /usr/lib/python3.11 \
-    /usr/share/zoneinfo/UTC /usr/share/zoneinfo/*.tab /usr/share/zoneinfo/tzdata.zi \
+    /usr/share/zoneinfo/Etc /usr/share/zoneinfo/*.tab /usr/share/zoneinfo/tzdata.zi \
     $packages $libraries | tar -xC /srv/base
 tar -cC /srv/base . | podman import --quiet - localhost/django:3
 """
@@ -76,7 +76,7 @@ SECRET_KEY = "test"
 ALLOWED_HOSTS = ["*"]
 INSTALLED_APPS = ["shop"]
 ROOT_URLCONF = "shop.urls"
-TIME_ZONE = "UTC"
+TIME_ZONE = "Etc/UTC"
 USE_I18N = False
 ENGINE = "django.db.backends.postgresql"
 DATABASES = {"default": {"ENGINE": ENGINE, "HOST": "db", "NAME": "postgres", "USER": "postgres"}}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -14,6 +15,7 @@ from acceptance.site.actions import ENABLE_INGRESS
 from acceptance.site.hosts import Host
 from muster_protocol.limits import BLOB_RESERVE_BYTES
 from systemd.journey import SECRET, expect
+from systemd.report import Report
 
 APPLY: Final = "muster apply compose.yaml --build --yes"
 VIDEO_BYTES: Final = 60 * 2**20
@@ -164,9 +166,14 @@ class Story:
             *((host, f"muster join {first.address} {options}") for host in others),
             (first, "muster restore /vault --yes"),
         ]
+        report = Report()
         for host, command in steps:
-            host.run(command, timeout_s=TIMEOUT_S)
-        self._until_served()
+            report.step(f"  {command[:40]}", partial(_run_quietly, host, command))
+        report.step("  the site answers", self._until_served)
         with self._judge.watching(self._release):
             pass
         return f"{len(self._hosts)} installations and {len(steps)} commands"
+
+
+def _run_quietly(host: Host, command: str) -> None:
+    host.run(command, timeout_s=TIMEOUT_S)

@@ -55,7 +55,7 @@ GROUPS = {
         "routes": ("ingress.routes", "list the routed host names, with backends and certificates"),
         "names": ("scheduler.names", "list the DNS names of programs, for service discovery"),
         "data": ("scheduler.volumes", "show, sync, verify, export or import replicated volumes"),
-        "blobs": ("blobs.blobs", "list or verify the copies of artifacts and large code"),
+        "blobs": ("blobs.blobs", "list or verify the copies of artifacts, images and code"),
     },
     "Python agents and queues": {
         "new": ("agents.new", "create a Python agent and its test from a template"),
