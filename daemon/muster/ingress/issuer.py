@@ -68,7 +68,8 @@ class Issuer:
     async def _take_back(self) -> None:
         while True:
             with self._instance.trying("read the published certificates"):
-                return await self._publisher.take_back()
+                await self._publisher.take_back()
+                return
             await self._clock.sleep(POLL_INTERVAL_S)
 
     async def _publish(self) -> None:
