@@ -95,13 +95,9 @@ class DeclarationHandlers(LeaderHandlers):
             params, wanted = _with_blobs(versions, params, wanted)
             check_code(caller, before, params)
             await _check_kept(records, before, params)
-<<<<<<< HEAD
             params, wanted = await self._with_kept_secrets(records, versions, params, wanted)
-=======
-            params, wanted = await self._with_kept_secrets(versions, params, wanted)
             check_secret_variables(wanted.task, params.secrets)
             await images.check_architectures(self._node, wanted, before)
->>>>>>> 29a15460cf6b4ceb7596cce90812272bc09cf2ea
             resolved, note = self._with_failure_action(
                 images.with_known_digests(wanted, versions), before
             )
