@@ -105,7 +105,7 @@ class Ledger:
 
 
 class Group:
-    """The hosts with their servers, as docs/programs/postgresql.md sets them up."""
+    """The hosts with their servers."""
 
     def __init__(self, network: Lan, cluster: LocalCluster, directory: Path) -> None:
         self._network = network

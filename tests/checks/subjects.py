@@ -40,6 +40,7 @@ SUBJECTS: Final = {
     "node": """accidents components_page dev dev_images idle setting_up start_refused
         whole_nodes""",
     "packaging": "packag* release",
+    "postgres": "postgres",
     "programs": "cron deployments jobs programs scrambled_reasons",
     "runtime": "agents agents_page queue_* resources stuck_threads variable*",
     "scheduler": """deployments failover* fencing gpus_swarm groups image_digests jobs maintenance

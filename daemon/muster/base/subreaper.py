@@ -7,6 +7,7 @@ subreaper's. So the subreaper can end all processes of the command, and ends whe
 Signals to the subreaper:
 
     SIGUSR1   It kills all processes of the command.
+    SIGUSR2   It sends SIGTERM only to the command itself, which stops its other processes.
     SIGCONT   The kernel sends it when PARENT dies, with the same effect. No other signal that a
               process can handle would also wake a subreaper that was stopped.
     others    If PARENT sent them, they go on to all processes of the command. Signals from the
@@ -26,7 +27,7 @@ import signal
 import sys
 
 PASSED_ON = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
-SIGNALS = (signal.SIGCHLD, signal.SIGCONT, signal.SIGUSR1, *PASSED_ON)
+SIGNALS = (signal.SIGCHLD, signal.SIGCONT, signal.SIGUSR1, signal.SIGUSR2, *PASSED_ON)
 
 KILL_INTERVAL_S = 0.02
 """A process may start another one while it is being killed. So the killing is repeated."""
@@ -48,6 +49,9 @@ def supervise(report: int, lock: int, parent: int, command: list[str]) -> None:
                 # We may not signal processes of root, such as `sudo`.
                 with contextlib.suppress(ProcessLookupError, PermissionError):
                     os.kill(pid, signal.SIGKILL if is_killing else requested)
+        elif requested == signal.SIGUSR2 and first in _descendants():
+            with contextlib.suppress(PermissionError):
+                os.kill(first, signal.SIGTERM)
         received = signal.sigtimedwait(SIGNALS, KILL_INTERVAL_S if is_killing else 3600.0)
         requested = received.si_signo if received is not None and received.si_pid == parent else 0
 

@@ -18,9 +18,9 @@ muster backup check /var/backups/muster       # read all of the newest one
 """
 
 HELP: Final = """
-A backup has the store (keys, programs, agents, queues), the shared data, and the volume of each
-program. If a part is missing or stale, the rest is saved as an incomplete backup, and the exit code
-is 1. --timeout limits the wait for a new snapshot of each volume (default: 5 minutes).
+A backup has the store (keys, programs, agents, queues), the shared data, each volume, and each
+database. If a part is missing or stale, the rest is saved as an incomplete backup, and the exit
+code is 1. --timeout limits the wait for a new snapshot of each volume (default: 5 minutes).
 """
 
 

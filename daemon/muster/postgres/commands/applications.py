@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import os
 import re
 from typing import TYPE_CHECKING, Final
 
 from muster.control.cli import render
 from muster.control.cli.context import Context, Exit
 from muster.postgres.commands import servers
-from muster.postgres.commands.creating import declare, declared_programs
+from muster.postgres.commands.creating import declared_programs
 from muster.postgres.server.place import PSQL
+from muster.scheduler.commands import retries
+from muster.scheduler.commands.declaring import declared, from_table
+from muster.scheduler.commands.export_tables import mismatch, table_of
 from muster_protocol.control.bases import DoneResult
 from muster_protocol.control.postgres import SQL_NAME
 from muster_protocol.errors import UsageError
-from muster_protocol.programs.records import NAME
+from muster_protocol.programs.records import NAME, Program
 from muster_protocol.programs.workloads import has_own_process
 
 if TYPE_CHECKING:
@@ -53,12 +57,22 @@ def add(args: argparse.Namespace, context: Context) -> int:
     programs = declared_programs(context)
     for name in args.programs:
         context.client.call("postgres.give", program=name, secret=args.secret, **which)
-        program = programs.get(name)
-        if program is None or (program.task.once and not program.has_schedule):
+        if not _deploy_again(context, name, programs.get(name)):
             context.terminal.note(f"{name} gets the secret when you deploy it")
-        elif declare(context, name, program).restarts:
-            context.terminal.note(f"{name} restarts with the secret")
     owners = ", ".join(args.programs)
     message = f"the URL of the database {args.database} is the secret {args.secret} of {owners}"
     context.show(DoneResult(message=message), render.done)
     return Exit.OK
+
+
+def _deploy_again(context: Context, name: str, program: Program | None) -> bool:
+    """Apply a program's export. False if that would run a job, or change more than its secrets."""
+    if program is None or (program.task.once and not program.has_schedule):
+        return False
+    table = table_of(name, program)
+    if mismatch(name, program, table, context):
+        return False
+    fields = declared(name, from_table(table), context, directory=os.devnull)
+    if retries.put(context, replace=True, **fields).restarts:
+        context.terminal.note(f"{name} restarts with the secret")
+    return True

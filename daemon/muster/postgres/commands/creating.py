@@ -15,7 +15,6 @@ from muster.control.cli.context import Context
 from muster.control.cli.parser import Misused
 from muster.postgres.commands import operating, servers
 from muster.scheduler.commands import retries, waiting
-from muster.scheduler.commands.export_tables import longest_delay_s
 from muster.scheduler.commands.verdicts import until_up
 from muster_protocol.errors import UsageError
 from muster_protocol.programs.postgres import declaration as d
@@ -42,8 +41,6 @@ def declare(context: Context, name: str, program: Program, *, dry_run: bool = Fa
     """Store a new or changed record. It keeps its secrets, and stays stopped if it is."""
     if program.has_trial and not program.on_failure:  # or the cluster's default would apply
         program = replace(program, on_failure="pause")
-    if program.delay_s:
-        program = replace(program, delay_s=longest_delay_s(name, int(program.delay_s)))
     kept = {"kept_secrets": program.task.secrets, "stays_stopped": not program.is_wanted}
     return retries.put(
         context, replace=True, restart=False, name=name, program=program, dry_run=dry_run, **kept

@@ -364,6 +364,9 @@ class _SubreaperTree:
     """The processes of a command, below a subreaper."""
 
     def __init__(self, command: ProcessSpec, output: int, lock: int) -> None:
+        self._stop_signal = signal.SIGTERM
+        if command.stop_signal == signal.SIGTERM:
+            self._stop_signal = signal.SIGUSR2  # the subreaper then spares the other processes
         self._report, writing = os.pipe2(os.O_CLOEXEC)
         become = functools.partial(_become_subreaper, command.account, os.getpid())
         try:
@@ -387,7 +390,7 @@ class _SubreaperTree:
         await _ended(self._process)
 
     def ask_to_stop(self) -> None:
-        self._process.send_signal(signal.SIGTERM)
+        self._process.send_signal(self._stop_signal)
 
     def kill(self) -> None:
         self._process.send_signal(signal.SIGUSR1)

@@ -88,6 +88,15 @@ async def test_a_request_to_stop_reaches_every_process(processes: Processes, she
     await running.output.aclose()
 
 
+async def test_a_stop_signal_reaches_only_the_command(processes: Processes, shell: Shell) -> None:
+    script = "sleep 600 & trap 'kill -KILL $!; wait $!; exit $?' TERM; echo up; wait"
+    running = processes.start(replace(shell(script), stop_signal=signal.SIGTERM))
+    assert await lines(running, 1) == ["up"]
+    running.ask_to_stop()
+    assert (await running.wait()).code == 128 + signal.SIGKILL
+    await running.output.aclose()
+
+
 async def test_a_kill_ends_every_process(processes: Processes, shell: Shell) -> None:
     running = processes.start(shell(FAMILY))
     pids = [int(line) for line in await lines(running, 2)]

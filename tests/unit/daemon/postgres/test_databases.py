@@ -1,0 +1,208 @@
+"""Databases on the real handlers and scheduler. The tests play the part of the servers."""
+
+from __future__ import annotations
+
+import itertools
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from muster.control.requests import Caller, handler_of
+from muster.postgres.handlers.databases import DatabaseHandlers
+from muster.postgres.handlers.patroni import PatroniHandlers
+from muster_protocol.access.rights import rights_of
+from muster_protocol.control import permissions
+from muster_protocol.control.methods import METHODS
+from muster_protocol.errors import Refused, UsageError
+from muster_protocol.programs.postgres.declaration import Settings, declarations
+from muster_protocol.programs.postgres.generations import Database, Founding, Report, founding
+from muster_protocol.programs.records import Program, Task
+from muster_protocol.scheduler.databases import GRACE_S, database_problems
+from muster_protocol.scheduler.secret_files import contents
+from muster_protocol.types import Severity
+from testkit.program_cluster import KEYS, ME, ProgramsDaemon
+
+SETTINGS = Settings(directory="/srv/db", version=15)
+SERVER = Caller(1, 1, 1, rights=rights_of(["view:db"]), kind="program", name="db")
+WEB = Program(task=Task(command=("serve",)))
+
+
+class Site:
+    def __init__(self) -> None:
+        self.daemon = ProgramsDaemon()
+        self.hosts = tuple(each.name for each in self.daemon.members())
+        self.program = declarations("db", SETTINGS, user="postgres", on=self.hosts)["db"]
+        self.generation = ""
+
+    async def ask(self, method: str, caller: Caller = ME, **fields: Any) -> Any:
+        params = METHODS[method].params(name="db", **fields)
+        permissions.check(method, params, caller.rights, who="it")
+        audit = SimpleNamespace(command=lambda *_: None)
+        handlers = [each(self.daemon.node, audit) for each in (DatabaseHandlers, PatroniHandlers)]
+        return await handler_of(method, handlers)(params, caller)
+
+    async def put(self, name: str, program: Program, **fields: Any) -> None:
+        await self.daemon.ask("programs.put", name=name, program=program, replace=True, **fields)
+        self.daemon.run(2.0)
+
+    async def report(self, number: int, role: str, **fields: Any) -> Database:
+        node = self.daemon.node
+        node.config = replace(node.config, node=replace(node.config.node, name=self.hosts[number]))
+        report = Report(role=role, generation=self.generation, **fields)
+        return (await self.ask("patroni.report", SERVER, report=report)).database
+
+    async def serve(self, *states: str, **fields: Any) -> None:
+        """The first host leads, and the others have these states."""
+        standbys = dict(zip(self.hosts[1:], states, strict=False))
+        await self.report(0, "primary", standbys=standbys, **fields)
+        for number in (1, 2):
+            await self.report(number, "standby")
+
+    async def row(self, name: str) -> Any:
+        return (await self.daemon.ask("programs.list", name=name)).programs[0]
+
+    async def secrets(self, name: str) -> dict[str, bytes]:
+        program = (await self.row(name)).program
+        read = self.daemon.cluster.registry.read
+        return contents(KEYS, name, program.task.secrets, read, program.secrets_id)
+
+
+@pytest.fixture
+async def site() -> Site:
+    made = Site()
+    await made.put("db", made.program)
+    databases = [await made.report(number, "waiting") for number in range(3)]
+    made.generation = databases[-1].generation
+    await made.serve("synchronous", "streaming")
+    return made
+
+
+def test_a_generation_begins_by_itself_only_with_the_newest_data_of_all_hosts() -> None:
+    states = [("", 0, 0), ("old", 9, 900), ("new", 2, 500), ("new", 3, 100), ("new", 3, 200)]
+    options = [Report(role="waiting", generation=g, timeline=t, wal_end=w) for g, t, w in states]
+    for chosen in itertools.product([None, Report(role="standby"), *options], repeat=3):
+        reports = {host: each for host, each in zip("abc", chosen, strict=True) if each}
+        plan = founding(Database(has_begun=True), "abc", reports)
+        is_clear = all(x in options[2:] for x in chosen) or all(x is options[1] for x in chosen)
+        assert isinstance(plan, Founding) == is_clear, chosen
+        if is_clear:
+            assert reports[plan.founder] is max(chosen, key=options.index)
+            assert not plan.source
+
+
+async def test_a_recovered_cluster_trusts_the_wal_and_not_its_old_keys(site: Site) -> None:
+    node = site.daemon.node
+    node.cluster_identity = SimpleNamespace(cluster="f" * 32)
+    with pytest.raises(Refused, match="restored or recovered"):
+        await site.ask("patroni.keys", SERVER, generation=site.generation)
+    assert not (await site.report(0, "waiting", wal_end=5)).generation
+    assert not (await site.report(1, "waiting", wal_end=9)).generation
+    database = await site.report(2, "waiting", wal_end=7)
+    keys = (await site.ask("patroni.keys", SERVER, generation=database.generation)).keys
+    assert keys["sync"][1].value == f'{{"leader":"{site.hosts[1]}","sync_standby":null}}'
+
+
+async def test_a_removal_keeps_keys_and_passwords(site: Site) -> None:
+    async def kept() -> object:
+        await site.ask("postgres.give", database="shop", program="web", secret="url")
+        await site.put("web", WEB)
+        listing = await site.ask("patroni.keys", SERVER, generation=site.generation)
+        return listing.keys["sync"], (await site.secrets("web"))["url"]
+
+    before = await kept()
+    for name in ("db", "web"):
+        await site.daemon.ask("programs.remove", name=name)
+    await site.put("web", WEB)
+    assert await site.secrets("web") == {}
+    await site.put("db", site.program)
+    assert await kept() == before
+
+
+async def test_a_url_lists_all_hosts_and_reaches_only_the_members_that_keep_it(site: Site) -> None:
+    await site.ask("postgres.give", database="shop", program="web", secret="url")
+    group = Task(members=tuple(replace(WEB.task, name=name) for name in ("app", "cache")))
+    await site.put("web", Program(task=group), kept_secrets=("app/url",))
+    ((path, url),) = (await site.secrets("web")).items()
+    assert path == "app/url"
+    assert b"@10.0.0.0:5432,10.0.0.1:5432,10.0.0.2:5432/shop?sslmode=require&target_" in url
+
+
+async def test_others_reach_neither_the_keys_nor_another_database(site: Site) -> None:
+    deployer = Caller(1, 1, 1, rights=rights_of(["deploy"]), kind="token", name="db")
+    write = {"key": "sync", "value": None, "expected": 0}
+    for caller in (deployer, replace(SERVER, name="web")):
+        for method, fields in (("patroni.keys", {}), ("patroni.write", write)):
+            with pytest.raises(Refused, match="only the servers"):
+                await site.ask(method, caller, generation=site.generation, **fields)
+        with pytest.raises(Refused, match="only the servers"):
+            await site.ask("patroni.secrets", caller)
+    assert (await site.ask("patroni.keys", generation=site.generation)).keys
+    limited = replace(deployer, rights=rights_of(["deploy:web", "deploy:db"]))
+    with pytest.raises(Refused, match="for all names"):
+        await site.ask("postgres.give", limited, database="shop", program="web", secret="url")
+    for change in ({"command": ("cat",)}, {"environment": {"PATH": "/tmp"}}):
+        program = replace(site.program, task=replace(site.program.task, **change))
+        with pytest.raises(Refused, match="a limited deploy cannot"):
+            await site.put("db", program, caller=limited)
+
+
+async def test_each_way_to_lose_commits_or_redundancy_is_a_problem(site: Site) -> None:
+    async def problems() -> list[tuple[Severity, str]]:
+        view = await site.daemon.overview(deadline=1e9), site.daemon.node.names()
+        known = {each.key: each for each in database_problems(*view, {}, wall=0)}
+        assert all(each.severity is Severity.INFO for each in known.values())
+        later = database_problems(*view, known, wall=GRACE_S)
+        return [(each.severity, " ".join(each.text.split()[-2:])) for each in later]
+
+    assert await problems() == []
+    await site.serve("synchronous", "behind", is_paused=True)
+    assert await problems() == [(Severity.WARNING, "is behind"), (Severity.WARNING, "is paused")]
+    await site.serve()
+    assert await problems() == [(Severity.ERROR, "commits wait")]
+    await site.report(0, "starting")
+    assert await problems() == [(Severity.ERROR, "no primary")]
+
+
+async def test_a_drain_leaves_two_current_servers(site: Site) -> None:
+    await site.daemon.ask("hosts.drain", node=site.hosts[2])
+    with pytest.raises(Refused, match="needs two current servers"):
+        await site.daemon.ask("hosts.drain", node=site.hosts[0])
+    await site.daemon.ask("hosts.drain", node=site.hosts[0], vote=False)
+
+
+async def test_a_restart_waits_for_each_standby_and_takes_the_primary_last(site: Site) -> None:
+    await site.daemon.ask("programs.restart", name="db")
+    for count in (1, 2, 3):
+        site.daemon.run(12.0)
+        row = await site.row("db")
+        restarted = [each.node for each in row.copies if each.version == row.program.version]
+        assert (len(restarted), site.hosts[0] in restarted) == (count, count == 3)
+        await site.serve("synchronous", "streaming")
+
+
+async def test_programs_of_a_restored_cluster_wait_for_their_database(site: Site) -> None:
+    await site.ask("postgres.await-backup", config=b"", holds_programs=True)
+    for number in range(3):
+        assert not (await site.report(number, "waiting", wal_end=1)).generation
+    await site.put("web", WEB)
+    assert "the restore of the database db" in (await site.row("web")).copies[0].note
+    await site.ask("postgres.found", node=site.hosts[0], source="backup")
+    site.generation = (await site.report(0, "waiting")).generation
+    await site.serve("synchronous")
+    site.daemon.run(3.0)
+    assert (await site.row("web")).state == "running"
+
+
+async def test_a_database_that_cannot_work_is_refused(site: Site) -> None:
+    with pytest.raises(UsageError, match="needs 3 hosts"):
+        await site.put("db", replace(site.program, on=site.hosts[:2]))
+    for change, text in (
+        ({"allow": ("all trust",)}, "network"),
+        ({"directory": "/srv/../a b"}, "plain absolute path"),
+        ({"port": 8008}, "different ports"),
+    ):
+        programs = declarations("db", replace(SETTINGS, **change), user="", on=site.hosts)
+        with pytest.raises(UsageError, match=text):
+            await site.put("db", programs["db"])
