@@ -241,6 +241,15 @@ class DataRules(Record, frozen=True, kw_only=True):
     """An `fsync` writes the tree log of btrfs, and does not commit a whole transaction."""
 
 
+class PushedImage(Record, frozen=True, kw_only=True):
+    """An image that travels as blobs. `id`: the digest of its configuration. `layers`: those of its
+    uncompressed layers, the lowest first. `architecture`: such as "amd64"."""
+
+    id: Digest
+    architecture: str
+    layers: tuple[Digest, ...] = ()
+
+
 class Container(Record, frozen=True, kw_only=True):
     """A container that Podman runs. `Task.command` has the arguments after the image."""
 
@@ -282,6 +291,10 @@ class Container(Record, frozen=True, kw_only=True):
     """Set by the cluster while it looks for the digest: where it looks."""
     routed: tuple[tuple[PortNumber, PortNumber], ...] = ()
     """Set by the cluster: each port that has a route, with the host port that leads to it."""
+    pushed: PushedImage | None = None
+    """Set by `muster run --push`. `image` is then only a label, which no host looks up."""
+    secret_env: dict[str, str] = {}
+    """Variables whose values are secrets, each with the name of its secret."""
 
     @property
     def has_own_ports(self) -> bool:
@@ -301,7 +314,7 @@ class ConfigFile(Record, frozen=True, kw_only=True):
     is_executable: bool = False
 
 
-class Schedule(Record, frozen=True, kw_only=True):
+class MemberSchedule(Record, frozen=True, kw_only=True):
     """When a member of a group runs. Each field means what it does in the `Program` of a job."""
 
     cron: str
@@ -394,7 +407,7 @@ class Task(Record, frozen=True, kw_only=True):
     is_migration: bool = False
     """If this member changes, the members before it run on, and those after it restart. The daemon
     sets `once` with it."""
-    schedule: Schedule | None = None
+    schedule: MemberSchedule | None = None
     """This member is a cron job. It does not start with its group."""
 
     @property
