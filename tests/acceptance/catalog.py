@@ -84,6 +84,13 @@ TESTS: Final = {
         is_by_name=True,
         needs_quiet=True,
     ),
+    "postgres": Acceptance(
+        "--short --only faults,daemons,clients,backup",
+        True,
+        ("iproute2", "debootstrap", "systemd-container", "e2fsprogs", "mount"),
+        is_by_name=True,
+        needs_quiet=True,
+    ),
     "outages": Acceptance(
         "--short --clusters 1",
         True,

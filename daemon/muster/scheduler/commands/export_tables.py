@@ -161,14 +161,11 @@ def _inline_file(file: ConfigFile) -> dict[str, Any]:
 
 
 def _longest_delay(name: str, delay_s: int) -> str:
-    return str(KINDS["time"].write(longest_delay_s(name, delay_s)))
-
-
-def longest_delay_s(name: str, delay_s: int) -> int:
     """Only the delay that the name has chosen is stored. This finds a limit for which the name
     chooses it again, and tries round limits first."""
     limits = chain(*(range(step, int(SECONDS_MAX) + 1, step) for step in (3_600, 60, 1)))
-    return next((each for each in limits if delay_of(name, each) == delay_s), delay_s)
+    limit = next((each for each in limits if delay_of(name, each) == delay_s), delay_s)
+    return str(KINDS["time"].write(limit))
 
 
 def _ports(program: Program) -> list[list[str]]:
