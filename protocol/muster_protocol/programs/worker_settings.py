@@ -54,7 +54,8 @@ def _of_workload(task: Task) -> list[Entry]:
         case workloads.Group(members):
             return [entry for member in members for entry in _of_task(member)]
         case Container():
-            images = [("images", pattern) for pattern in _image_patterns(workload.image)]
+            key = "images" if workload.pushed is None else "pushed_images"
+            images = [(key, pattern) for pattern in _image_patterns(workload.image)]
             return images + [("privileges", name) for name in privileges(workload)]
 
 

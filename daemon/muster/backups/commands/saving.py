@@ -219,9 +219,8 @@ def _lacks(programs: dict[str, Program]) -> list[str]:
     tasks = [
         task for program in programs.values() for task in (program.task, *program.task.members)
     ]
-    images = sorted(
-        {reference(each.image, each.digest) for task in tasks if (each := task.container)}
-    )
+    pulled = [each for task in tasks if (each := task.container) and each.pushed is None]
+    images = sorted({reference(each.image, each.digest) for each in pulled})
     units = sorted({task.unit for task in tasks if task.unit})
     return [
         "the settings of each host (/etc/muster/muster.toml)",

@@ -4,19 +4,25 @@ from __future__ import annotations
 
 import pytest
 
-from muster_protocol.programs.records import Container, Health, Program, Task
+from muster_protocol.programs.records import Container, Health, Program, PushedImage, Task
 from muster_protocol.programs.worker_settings import is_covered, needed_settings
 
 
 def test_each_kind_of_member_adds_its_entries() -> None:
     members = (
         Task(container=Container(image="docker.io/a/db:16", cap_add=("NET_ADMIN",)), user="70"),
+        Task(
+            container=Container(
+                image="orders:7", pushed=PushedImage(id="0" * 64, architecture="amd64")
+            )
+        ),
         Task(unit="smbd.service", user="probe", health=Health(command=("true",))),
         Task(command=("true",), user="backup"),
     )
     group = Task(members=members, data="/srv/a", more_data=("/srv/b",), address="192.0.2.9/24")
     assert needed_settings([Program(task=group, labels={"disk": "ssd"})], default_user="www") == {
         "images": ["docker.io/a/db:*"],
+        "pushed_images": ["orders:*"],
         "privileges": ["NET_ADMIN"],
         "units": ["smbd.service"],
         "users": ["www", "backup", "probe"],
