@@ -323,6 +323,7 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
                                    protocol("agents.jobs:ERROR_BYTES_MAX")],
         "key of an agent or an entry": [protocol("programs.agent_names:KEY_BYTES_MAX")],
         "code": [artifacts.CODE_BYTES_MAX],
+        "pushed images, their different layers, and artifacts of a version": [artifacts.BLOBS_MAX],
         "artifacts of a program": [artifacts.ARTIFACTS_MAX,
                                    daemon("client._durable:BLOB_BYTES_MAX")],
         "import of the code": [protocol("programs.records:IMPORT_TIMEOUT_S")],

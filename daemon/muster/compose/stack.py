@@ -51,8 +51,8 @@ class Stack(msgspec.Struct, frozen=True):
     table: dict[str, Any]
     program: Program
     commands: list[str]
-    builds: dict[str, Build]
-    to_copy: dict[str, tuple[str, str]]
+    builds: dict[str, Build] = {}
+    to_copy: dict[str, tuple[str, str]] = {}
 
 
 def stack_of(

@@ -185,7 +185,8 @@ class Storage:
         else:
             below = self._of_host + source
         if is_in(self.data, source):
-            raise UsageError(f"{source} holds the data directory: name another one with --data")
+            how = "name another one with --data of an import, or `data` under x-muster"
+            raise UsageError(f"{source} holds the data directory: {how}")
         self.is_used = True
         path = os.path.normpath(f"{self.data}/{below}")
         shown = shown_path(source, directory)

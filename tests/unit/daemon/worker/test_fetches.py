@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import pwd
+from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
 import msgspec
@@ -61,7 +62,7 @@ class Host:
             return ExitStatus(Exit.NO_SPACE if self.has_copy else Exit.UNREACHABLE)
         await trio.to_thread.run_sync(os.makedirs, f"{order.target}/files")
         if order.layers is not None:
-            await trio.Path(order.target, LAYERS).touch()
+            await trio.to_thread.run_sync(Path(order.target, LAYERS).touch)
         return ExitStatus(Exit.OK)
 
     def digits(self):

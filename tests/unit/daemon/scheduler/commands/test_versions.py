@@ -26,6 +26,7 @@ from muster_protocol.programs.records import (
     DataRules,
     Health,
     Program,
+    PushedImage,
     Task,
 )
 from testkit.commandline import Outcome, muster
@@ -241,9 +242,11 @@ def test_differences_name_secrets_whose_contents_have_changed() -> None:
 
 
 def test_each_field_of_a_container_is_a_difference() -> None:
-    others = {str: "x", bool: True, int: 7, tuple: ("x",), type(None): ("x",)}
+    others = {str: "x", bool: True, int: 7, tuple: ("x",), type(None): ("x",), dict: {"x": "y"}}
     for field in (each for each in fields(Container) if each.name not in ("resolve", "routed")):
         value = others[type(getattr(SEVEN.task.container, field.name))]
+        if field.name == "pushed":
+            value = PushedImage(id="1" * 64, architecture="amd64")
         changed = replace(SEVEN.task.container, **{field.name: value})
         after = replace(SEVEN, task=replace(SEVEN.task, container=changed))
         (line,) = differences(SEVEN, after)
@@ -275,10 +278,10 @@ def test_apply_shows_changes_without_the_values_of_variables(
     ("name", "text", "is_compose"),
     [("a.yml", "web:\n  image: x\n", True), ("a", "services:\n", True), ("a.toml", "[a", False)],
 )
-def test_apply_points_to_the_importer_for_a_compose_file(
+def test_apply_knows_a_compose_file_by_its_name_or_its_text(
     tmp_path: Path, name: str, text: str, is_compose: bool
 ) -> None:
     (tmp_path / name).write_text(text)
     outcome = muster("apply", str(tmp_path / name))
     assert outcome.code == 2
-    assert (f"muster import-compose {tmp_path / name} >" in outcome.stderr) is is_compose
+    assert ("it has no services" in outcome.stderr) is is_compose
