@@ -13,7 +13,7 @@ from deviations.ours import Voters, command
 from deviations.stock import LIBRARY, Crashed, Sent, StockCluster, StockNode, trim_dies, way
 from deviations.table import deviation
 from muster.base.files import DiskFiles
-from muster.store.disk.superblock import SnapshotStore, verified_slices
+from muster.store.disk.superblock import SnapshotStore
 from muster.store.replica import SnapshotPolicy
 from muster_protocol.base.wire.raft import (
     Ack,
@@ -334,11 +334,12 @@ def test_d15_a_snapshot_with_a_hole_is_taken_for_whole(stock: Stock, store: Snap
     manifest = Manifest(own.previous, own.last, CONFIGURATION, own.size_bytes, own.sha256)
     data = store.read_data(manifest)
     assert data is not None
+    store.receive(0, data[:4] + data[8:])
     with pytest.raises(RemoteError, match="digest"):
-        verified_slices(manifest, data[:4] + data[8:])
+        store.install(manifest, list)
     newest = store.newest()
     assert newest is not None
-    assert newest[0] == own
+    assert newest == own
 
 
 @deviation(
@@ -518,7 +519,8 @@ def test_d32_a_dump_takes_its_name_before_it_is_written(
     own = a_snapshot(store, 9, [b"good"])
     with pytest.raises(Crashed):
         a_snapshot(store, 100, killed())
-    assert store.newest() == (own, [b"good"])
+    assert store.newest() == own
+    assert list(store.slices(own)) == [b"good"]
 
 
 class Eager(StockNode):

@@ -111,8 +111,10 @@ class Node:
         self.journal.close()
         self.store = SnapshotStore(self.files)
         newest = self.store.newest()
-        self.journal, _ = open_journal(self.files, BLOCK, newest[0] if newest else None)
-        self.history = AppliedCommands.restore(newest[1]) if newest else AppliedCommands()
+        self.journal, _ = open_journal(self.files, BLOCK, newest)
+        self.history = (
+            AppliedCommands.restore(self.store.slices(newest)) if newest else AppliedCommands()
+        )
         self._changed()
         self.acknowledged["logs"] = len(self.logs) - 1
         self.acknowledged["votes"] = len(self.votes) - 1
@@ -125,7 +127,7 @@ class Node:
             core=cast("Any", self.core),
             store=self.store,
             files=self.files,
-            state=StateAccess(self._capture, AppliedCommands.restore, self._replace),
+            state=StateAccess(self._capture, self._replace),
             policy=POLICY,
         )
 
@@ -225,7 +227,10 @@ class Node:
         behind = ((previous.command, index - 1, term), (last.command, index, term))
         self.logs.append(behind)  # a start between the two steps begins the log there itself
         self.votes.append(self.votes[-1])
-        restored = self.compaction.save(manifest, data)
+        self.store.receive(0, data[:50])
+        self.store.receive(50, data[50:])
+        self.store.install(manifest, AppliedCommands.restore)
+        restored = AppliedCommands.restore(self.store.slices(manifest))
         self.acknowledged["snapshots"] = len(self.snapshots) - 1
         self.compaction.activate(manifest, restored)
         self.journal.reset_to(manifest)
@@ -307,11 +312,14 @@ def recover(files: Files) -> Found:
     if read_superblock(files) is None:
         create_journal(files, BLOCK, CONFIGURATION, FIRST)  # the founding may be repeated
         return Found((), (0, None), None, record, is_founded=False)
-    newest = SnapshotStore(files).newest()
-    journal, _ = open_journal(files, BLOCK, newest[0] if newest is not None else None)
+    store = SnapshotStore(files)
+    newest = store.newest()
+    journal, _ = open_journal(files, BLOCK, newest)
     vote = (journal.getCurrentTerm(), journal.getVotedForNodeId())
     snapshot = (
-        (newest[0], AppliedCommands.restore(newest[1]).digest) if newest is not None else None
+        (newest, AppliedCommands.restore(store.slices(newest)).digest)
+        if newest is not None
+        else None
     )
     return Found(tuple(journal[:]), vote, snapshot, record, is_founded=True)
 

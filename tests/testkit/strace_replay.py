@@ -137,7 +137,7 @@ def _check_recovery(state: Directory, step: Step) -> str | None:
         if block is None:
             return "the founding is forgotten" if step.index or step.term else None
         newest = SnapshotStore(files).newest()
-        journal, _ = open_journal(files, block, newest[0] if newest is not None else None)
+        journal, _ = open_journal(files, block, newest)
     except StorageCorrupt as refusal:
         return f"it refuses to start: {refusal}"
     if journal.getCurrentTerm() < step.term:

@@ -40,6 +40,7 @@ def _bind(name: str) -> Callable[..., int]:
 
 capset: Final = _bind("capset")
 fallocate64: Final = _bind("fallocate64")
+malloc_trim: Final = _bind("malloc_trim")
 memfd_create: Final = _bind("memfd_create")
 mount: Final = _bind("mount")
 prctl: Final = _bind("prctl")

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import struct
 import zlib
+from collections.abc import Callable, Iterator
 from typing import Final
 
 from muster_protocol.errors import StorageCorrupt
@@ -82,6 +83,22 @@ def scan_records(data: bytes | bytearray, *, path: str) -> list[tuple[int, bytes
     if valid_bytes < len(data):
         raise damaged(path, valid_bytes)
     return records
+
+
+def stream_records(
+    read_at: Callable[[int, int], bytes], error_at: Callable[[int], Exception]
+) -> Iterator[tuple[int, bytes]]:
+    """The (kind, payload) of all records of a file, of which only one is in memory at a time.
+    `read_at(offset, size)` reads the file. Errors: `error_at(offset)` for an invalid record."""
+    offset = 0
+    while header := read_at(offset, _HEADER.size):
+        length = _trusted_length(header, 0)
+        if length is None or length > PAYLOAD_BYTES_MAX:
+            raise error_at(offset)
+        if (record := record_at(read_at(offset, length + RECORD_OVERHEAD), 0)) is None:
+            raise error_at(offset)
+        yield record
+        offset += length + RECORD_OVERHEAD
 
 
 def damaged(path: str, offset: int) -> StorageCorrupt:

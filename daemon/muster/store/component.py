@@ -405,12 +405,12 @@ class ConsistencyManager(Agent):
         """The state as far as this node has applied it. The caller must not change it. None if this
         node has no replica, or has not read it yet."""
         voter = self._seat.voter
-        return voter.replica.registry if voter is not None else None
+        return None if voter is None or voter.replica.is_unloaded else voter.replica.registry
 
     def revision(self) -> int:
         """The newest revision of the store that this node knows of; there may be newer ones."""
-        applied = self.applied
-        local_revision = applied.revision if applied is not None else 0
+        voter = self._seat.voter
+        local_revision = voter.replica.registry.revision if voter is not None else 0
         return max(local_revision, self._requests.newest_revision)
 
     @property
@@ -473,7 +473,8 @@ class ConsistencyManager(Agent):
         voter = self.voter
         if voter is None or voter.core.guard.complete_at(self._clock.now()) is None:
             return None
-        if not await voter.has_revision(revision, timeout_s=CAUSAL_READ_TIMEOUT_S):
+        has_revision = await voter.has_revision(revision, timeout_s=CAUSAL_READ_TIMEOUT_S)
+        if not has_revision or voter.replica.is_unloaded:
             return None
         now = self._clock.now()
         complete_at = voter.core.guard.complete_at(now)
@@ -486,7 +487,8 @@ class ConsistencyManager(Agent):
         age is None if that was never the case since the start. The state then includes the whole
         log, and some of it may never have been acknowledged.
 
-        Errors: Refused("unsupported") on a node that has no replica.
+        Errors: Refused("unsupported") on a node that has no replica; Refused("down") while it loads
+        its state.
         """
         if not self.has_seat:
             raise Refused(
@@ -498,7 +500,7 @@ class ConsistencyManager(Agent):
         complete_at = self.voter.core.guard.complete_at(now)
         if complete_at is None:
             return await self.voter.uncommitted.state(), None
-        return self.voter.replica.registry, now - complete_at
+        return self.voter.replica.loaded(), now - complete_at
 
     def evidence(self) -> Evidence:
         """This node's present knowledge about the quorum, for the partition handler."""

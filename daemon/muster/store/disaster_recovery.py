@@ -22,7 +22,7 @@ Consul's `peers.json`). With the same cluster id, the old majority would still b
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 import msgspec
@@ -42,12 +42,13 @@ from muster.store.disk.superblock import (
     read_superblock,
 )
 from muster.store.raft.engine import FIRST_ENTRY
-from muster.store.replica import with_log
+from muster.store.replica import stored_state, with_log
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.base.wire.raft import Configuration, Entry, Reconfiguration, Voter
 from muster_protocol.errors import RemoteError, StorageCorrupt, StorageError
 from muster_protocol.limits import VOTER_NUMBERS
 from muster_protocol.membership.peers import Peer, peers_in
+from muster_protocol.store.commands import KeyValue
 from muster_protocol.store.raft.survivors import Survey, sole_voter
 from muster_protocol.store.raft.translation import call_of
 from muster_protocol.store.raft.witness import load_promises
@@ -139,14 +140,11 @@ def read_voter(files: Files) -> StoredVoter | None:
     superblock = state_replacement.finish_replacement(files)
     if superblock is None or superblock.is_retired:
         return None
-    newest = SnapshotStore(files).newest()
-    journal = read_journal(files, superblock, newest[0] if newest is not None else None)
-    applied = newest[0].last.index if newest is not None else 1
-    try:
-        registry = Registry.restore(newest[1]) if newest is not None else Registry()
-    except RemoteError as error:
-        raise StorageCorrupt(f"the snapshot holds no valid data: {error}") from error
-    check_release(registry.version)
+    store = SnapshotStore(files)
+    manifest = store.newest()
+    journal = read_journal(files, superblock, manifest)
+    applied = manifest.last.index if manifest is not None else 1
+    registry = stored_state(store, manifest)
     entries = journal[applied + 1 - journal.first_index :]
     return StoredVoter(superblock, journal, with_log(registry, applied, entries))
 
@@ -160,13 +158,13 @@ def stored_peers(files: Files) -> tuple[Peer, ...]:
         return ()
 
 
-def state_of(backup: Backup) -> Registry:
-    """The state that a backup holds.
+def state_of(backup: Backup, keeps: Callable[[KeyValue], bool] | None = None) -> Registry:
+    """The state that a backup holds. `keeps` sees each entry, and selects those that it gets.
 
     Errors: StorageCorrupt; ReleaseTooOld if its cluster used more than this release knows.
     """
     try:
-        registry = Registry.restore(backup.slices)
+        registry = Registry.restore(backup.slices, keeps)
     except RemoteError as error:
         raise StorageCorrupt(f"the backup holds no valid data: {error}") from error
     if registry.revision != backup.header.revision:
@@ -205,15 +203,22 @@ def recover(files: Files, stored: StoredVoter, entropy: Entropy) -> Superblock:
 
 
 def restore(
-    files: Files, me: NodeId, backup: Backup, entropy: Entropy, *, cluster: str = ""
+    files: Files,
+    me: NodeId,
+    backup: Backup,
+    entropy: Entropy,
+    *,
+    cluster: str = "",
+    state: Registry | None = None,
 ) -> tuple[Superblock, int]:
     """Begin a new cluster with the state of a backup, and this node as its only voter. Blocks.
     Returns also the first revision of the new cluster. Older state in the directory is put aside.
-    `cluster`: its new, random id, if the caller needed that before.
+    `cluster`: its new, random id, if the caller needed that before. `state`: that of the backup, if
+    the caller has read it already.
 
     Errors: as `state_of`, and as `recover`.
     """
-    registry = state_of(backup)
+    registry = state_of(backup) if state is None else state
     registry.skip_revisions(REVISIONS_SKIPPED)
     state_replacement.finish_replacement(files)
     new = Superblock(

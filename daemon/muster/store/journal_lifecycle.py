@@ -42,6 +42,7 @@ from muster.store.disk.superblock import (
     SUPERBLOCK_FORMAT,
     SUPERBLOCK_NAME,
     Superblock,
+    is_incoming,
     is_snapshot,
     write_superblock,
 )
@@ -113,7 +114,7 @@ def retire(files: Files, superblock: Superblock) -> None:
 def forget(files: Files) -> None:
     """Remove the files of a retired journal. Blocks. Errors: StorageError."""
     for name in files.names():
-        if is_segment(name) or is_snapshot(name):
+        if is_segment(name) or is_snapshot(name) or is_incoming(name):
             files.remove(name)
     files.sync_directory()
     files.remove(SUPERBLOCK_NAME)

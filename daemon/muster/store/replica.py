@@ -20,26 +20,32 @@ never have been acknowledged.
 
 - Taking: capture the state, write it durably, and only then let the journal drop the entries that
   the snapshot covers (D12).
-- Installing one from the leader: check all of it, restore it, make it durable, and only then
+- Installing one from the leader: check all of it, make it durable, restore it, and only then
   restart log and engine after it (D10, D14).
 
 Whenever the node dies in between, the next start finds either the old state or the new one.
 `Compaction` never waits. It returns the disk work as functions, which the caller runs off the event
 loop, one at a time. The log keeps moving meanwhile.
 
+Two large states do not fit the daemon's memory limit. So a voter *unloads* a large old state once
+the leader's snapshot is durable, and restores the new one then. Meanwhile it votes and forwards
+requests, but answers nothing from its replica. It cannot be elected, because its log lacks
+committed entries. Rejected: sharing the unchanged entries, because all of them may have changed.
+
 **Transfer.** A follower fetches a snapshot over a stream of its own. It names the manifest that the
 leader offered, and how many bytes it already has. The leader answers whether it still has this
 snapshot, and sends the remaining bytes in frames. The follower checks length and digest of the
 whole before it uses any of it. After a broken transfer, it continues where it stopped if the leader
 offers the same snapshot again (`store/raft/snapshots`). The leader reads each piece from the open
-file when it sends it, so a large snapshot is never in memory as a whole. A newer snapshot removes
-the file's name, but does not end a transfer in progress (D27).
+file when it sends it, and the follower writes each piece to a file at once. A newer snapshot
+removes the file's name, but does not end a transfer in progress (D27).
 """
 
 from __future__ import annotations
 
+import contextlib
 import functools
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 
 import msgspec
@@ -48,14 +54,14 @@ import trio
 from muster.base.files import Files
 from muster.store.disk.journal import Segment
 from muster.store.disk.recovery import write_image
-from muster.store.disk.superblock import SNAPSHOT_BYTES_MAX, Data, SnapshotStore, verified_slices
+from muster.store.disk.superblock import SNAPSHOT_BYTES_MAX, SnapshotStore
 from muster.store.raft.core import RaftCore
 from muster.store.raft.recording import LogTrimmed
 from muster_protocol.base.wire.framing import Decoder, encode
 from muster_protocol.base.wire.hello import Purpose
 from muster_protocol.base.wire.raft import Manifest, SnapshotWanted, is_reconfiguration
 from muster_protocol.effects import Notify
-from muster_protocol.errors import RemoteError
+from muster_protocol.errors import Refused, RemoteError, StorageCorrupt
 from muster_protocol.limits import FRAME_BYTES_MAX
 from muster_protocol.store.commands import (
     Command,
@@ -107,9 +113,13 @@ class Replica(msgspec.Struct, eq=False, kw_only=True):
     on_applied: Callable[[str, int, Sequence[StoreResult], int], None]
     notify: Callable[[Notify], None]
     skipped: int = 0
+    is_unloaded: bool = False
+    """A snapshot is about to replace the state, and `registry` has no keys until then."""
 
     def apply(self, data: bytes, index: int) -> None:
         """Apply the next committed batch, at log index `index`. Errors: ReleaseTooOld."""
+        if self.is_unloaded:
+            return  # the snapshot has this batch
         self.applied_index = index
         try:
             origin, number = batch_id(data)
@@ -138,18 +148,62 @@ class Replica(msgspec.Struct, eq=False, kw_only=True):
             Notify("raft.entry.skipped", Severity.ERROR, {"index": index, "reason": reason})
         )
 
+    def loaded(self) -> Registry:
+        """The state, which may be stale. Errors: Refused("down") while it is unloaded."""
+        if self.is_unloaded:
+            raise Refused("down", "this node is loading a snapshot: try again, or ask another node")
+        return self.registry
+
     def read(self, operation: Operation) -> StoreResult:
-        """Read from this replica; the result may be stale."""
-        return self.registry.read(operation)
+        """Read from this replica; the result may be stale. Errors: Refused while it is unloaded."""
+        return self.loaded().read(operation)
 
     def capture(self) -> Captured:
-        return self.registry.capture()
+        return self.loaded().capture()
+
+    def unload(self) -> None:
+        """Free the keys and values until `replace`. Watches keep their history."""
+        empty = Registry()
+        empty.revision = self.registry.revision
+        empty.version = self.registry.version
+        empty.history = self.registry.history
+        self.registry = empty
+        self.is_unloaded = True
 
     def replace(self, registry: Registry, applied_index: int) -> None:
         """Use the state of a snapshot that was installed. `registry`: the state after
         `applied_index`."""
         self.registry = registry
         self.applied_index = applied_index
+        self.is_unloaded = False
+
+
+def stored_state(store: SnapshotStore, manifest: Manifest | None) -> Registry:
+    """The state in a snapshot of this node; an empty one for None. Blocks.
+
+    Errors: StorageCorrupt, StorageError, ReleaseTooOld.
+    """
+    if manifest is None:
+        return Registry()
+    try:
+        registry = Registry.restore(store.slices(manifest))
+    except RemoteError as error:
+        raise StorageCorrupt(f"the snapshot holds no valid data: {error}") from error
+    check_release(registry.version)
+    return registry
+
+
+def check_slices(slices: Iterable[bytes]) -> None:
+    """Decode a state without keeping it. Errors: RemoteError."""
+    Registry.restore(slices, keeps=lambda _: False)
+
+
+def return_freed_memory() -> None:
+    """glibc keeps freed memory for the thread that had it, and another one loads the next state."""
+    from muster.base import libc
+
+    with contextlib.suppress(OSError):  # other C libraries lack the function
+        libc.malloc_trim(0)
 
 
 def with_log(
@@ -200,7 +254,7 @@ class UncommittedView:
         applied = self._replica.applied_index
         last = journal.last_index
         if applied >= last:  # the whole log is committed and applied
-            return self._replica.registry
+            return self._replica.loaded()
         cache_key = (applied, last, journal.term_at(last))
         if self._cache is None or self._cache[0] != cache_key:
             captured = self._replica.capture()
@@ -208,7 +262,7 @@ class UncommittedView:
             state = await self._offload.run(
                 lambda: with_log(Registry.of(captured), applied, entries), kind="snapshot"
             )
-            if self._replica.applied_index != applied:
+            if self._replica.applied_index != applied or self._replica.is_unloaded:
                 return state  # this caller may use the result, but it is too old to be cached
             self._cache = cache_key, state
         return self._cache[1]
@@ -272,9 +326,6 @@ class StateAccess(msgspec.Struct, Generic[S], frozen=True):
     """How `Compaction` reaches the replicated state."""
 
     capture: Callable[[], CapturedState]
-    restore: Callable[[list[bytes]], S]
-    """Makes a state from slices; blocks. Errors: RemoteError."""
-
     replace: Callable[[S, int], None]
     """Activates a state, with the log index up to which it has applied."""
 
@@ -393,20 +444,10 @@ class Compaction(Generic[S]):
 
         return remove
 
-    def save(self, manifest: Manifest, data: Data) -> S:
-        """Restore a snapshot that a leader sent, and make it durable; blocks. Call `activate`
-        after it.
-
-        Errors: RemoteError if it is not the snapshot that was offered, StorageError.
-        """
-        state = self._state.restore(verified_slices(manifest, data))
-        self._store.install(manifest, data)
-        return state
-
     def activate(self, manifest: Manifest, state: S) -> None:
-        """Replace the present state. The caller must then hand `SnapshotInstalled` to the core, and
-        call `clean_up`. Errors: RemoteError if the log has already applied more than the snapshot
-        has."""
+        """Replace the present state, after `SnapshotStore.install`. The caller must then hand
+        `SnapshotInstalled` to the core, and call `clean_up`. Errors: RemoteError if the log has
+        already applied more than the snapshot has."""
         if manifest.last.index <= self._core.applied_index:
             raise RemoteError("snapshot", "overtaken by the log")
         self._state.replace(state, manifest.last.index)
@@ -444,10 +485,13 @@ async def fetch_snapshot(
     address: Address,
     manifest: Manifest,
     transfer: Transfer,
+    *,
+    write: Callable[[int, bytes], Awaitable[None]],
 ) -> None:
-    """The follower's side: fills `transfer`. After an error, `transfer` keeps the bytes that came.
+    """The follower's side: calls `write(offset, piece)` for each piece that `transfer` lacks.
 
-    Errors: RemoteError, OSError, trio.BrokenResourceError, trio.ClosedResourceError.
+    Errors: RemoteError, OSError, trio.BrokenResourceError, trio.ClosedResourceError; those of
+    `write`, after which the transfer cannot be resumed.
     """
     if manifest.size_bytes > SNAPSHOT_BYTES_MAX:
         raise RemoteError("snapshot", f"a snapshot of {manifest.size_bytes} bytes is too large")
@@ -463,7 +507,8 @@ async def fetch_snapshot(
         if await _frame(connection, clock) != _HERE:
             raise RemoteError("snapshot", "the leader has another snapshot by now")
         while not transfer.is_complete:
-            transfer.add(await _frame(connection, clock))
+            piece = await _frame(connection, clock)
+            await write(transfer.add(piece), piece)
     finally:
         await connection.aclose()
 

@@ -22,11 +22,12 @@ from muster_protocol.errors import RemoteError
 from muster_protocol.store.raft.events import SnapshotFailed, SnapshotInstalled
 from muster_protocol.types import NodeId
 from muster_simulator.checkers.violated import within_bounds
+from muster_simulator.machines.voter import AppliedCommands
 
 if TYPE_CHECKING:
     import random
 
-    from muster_simulator.machines.voter import AppliedCommands, FramePaths, SimVoter
+    from muster_simulator.machines.voter import FramePaths, SimVoter
 
 R = TypeVar("R")
 
@@ -170,15 +171,19 @@ class Snapshots:
         piece = rest[: self._plan.piece_bytes]
         rest = rest[self._plan.piece_bytes :]
         self.arrived_bytes += len(piece)
-        node.transfer.add(piece)
+        offset = node.transfer.add(piece)
+        self._voters.off_loop(node, lambda: node.store.receive(offset, piece))
         if rest:
             self._voters.at(self._transfer_s(), self._arrived, node, server, manifest, rest)
         else:
-            data = node.transfer.release()
-            node.store_queue.use(functools.partial(self._save, node, manifest, data))
+            node.transfer.forget()
+            node.store_queue.use(functools.partial(self._save, node, manifest))
 
-    def _save(self, node: SimVoter, manifest: Manifest, data: bytearray) -> None:
-        work = functools.partial(node.compaction.save, manifest, data)
+    def _save(self, node: SimVoter, manifest: Manifest) -> None:
+        def work() -> AppliedCommands:
+            node.store.install(manifest, AppliedCommands.restore)
+            return AppliedCommands.restore(node.store.slices(manifest))
+
         self._work(node, work, functools.partial(self._saved, node, manifest))
 
     def _saved(self, node: SimVoter, manifest: Manifest, history: AppliedCommands) -> None:

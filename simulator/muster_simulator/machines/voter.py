@@ -235,9 +235,7 @@ class SimVoter:
             core=self.core,
             store=self.store,
             files=self.files,
-            state=StateAccess(
-                lambda: self.history.capture(), AppliedCommands.restore, self._replace
-            ),
+            state=StateAccess(lambda: self.history.capture(), self._replace),
             policy=policy,
         )
         watcher.replaced(self)
@@ -301,8 +299,8 @@ def load(
         _commit_now(journal)
         return journal, AppliedCommands()
     newest = store.newest()
-    journal, _ = open_journal(files, block, newest[0] if newest else None)
-    return journal, AppliedCommands.restore(newest[1]) if newest else AppliedCommands()
+    journal, _ = open_journal(files, block, newest)
+    return journal, AppliedCommands.restore(store.slices(newest)) if newest else AppliedCommands()
 
 
 def _commit_now(journal: Journal) -> None:

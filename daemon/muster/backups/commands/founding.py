@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from msgspec.structs import replace
+import msgspec
 
 from muster.backups.commands import manifest as m
 from muster.base.files import Files, write_atomically
@@ -17,10 +17,18 @@ from muster_protocol.control.backups import RESTORED
 from muster_protocol.errors import LocalError, StorageCorrupt
 from muster_protocol.shared.entries import Replica
 from muster_protocol.store.commands import Command, Done, Get, Put
+from muster_protocol.store.registry import Registry
 from muster_protocol.types import ClusterId
 
 
-def read_parts(backup: Path, manifest: m.Manifest) -> tuple[Backup, Replica]:
+class LoadedStore(msgspec.Struct, frozen=True):
+    """The backup of a store, and the state with which the new cluster begins."""
+
+    backup: Backup
+    state: Registry
+
+
+def read_parts(backup: Path, manifest: m.Manifest) -> tuple[LoadedStore, Replica]:
     """The store, with the id of this backup in it, and the shared data. Errors: StorageCorrupt,
     LocalError, OSError."""
     store = read_backup(backup / m.STORE)
@@ -33,8 +41,7 @@ def read_parts(backup: Path, manifest: m.Manifest) -> tuple[Backup, Replica]:
     result = state.apply(Command(session, 1, state.revision, store.header.wall, put))
     if not isinstance(result, Done):
         raise LocalError("the store in this backup is full: restore it with muster store restore")
-    header = replace(store.header, revision=state.revision)
-    return replace(store, header=header, slices=tuple(state.capture().slices())), shared
+    return LoadedStore(store, state), shared
 
 
 def restored_cluster(files: Files, backup_id: str) -> str:
@@ -50,7 +57,7 @@ def restored_cluster(files: Files, backup_id: str) -> str:
     return voter.superblock.cluster if entry and entry.value == backup_id.encode() else ""
 
 
-def found_cluster(files: Files, store: Backup, shared: Replica, *, machine: str) -> str:
+def found_cluster(files: Files, store: LoadedStore, shared: Replica, *, machine: str) -> str:
     """Bootstrap a new cluster, and return its id. The store comes last, because it marks the step
     as done. Errors: StorageError."""
     entropy = SystemEntropy()
@@ -59,5 +66,5 @@ def found_cluster(files: Files, store: Backup, shared: Replica, *, machine: str)
     if former := files.read(disk.NAME):
         write_atomically(files, f"aside-{cluster[:16]}.{disk.NAME}", former)
     write_atomically(files, disk.NAME, disk.encode_replica(shared, cluster))
-    restore(files, identity.node_id, store, entropy, cluster=cluster)
+    restore(files, identity.node_id, store.backup, entropy, cluster=cluster, state=store.state)
     return cluster

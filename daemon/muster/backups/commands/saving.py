@@ -24,7 +24,7 @@ from muster.control.cli.render import Block, Styled, Table
 from muster.scheduler.commands.archive_files import replacing
 from muster.scheduler.commands.data_transfer import export
 from muster.shared.disk import decode_replica
-from muster.store.commands.contents import contents_of, counted, listed, programs_of
+from muster.store.commands.contents import counted, listed, outline_of, programs_of
 from muster.store.commands.store import save_store
 from muster.store.disaster_recovery import state_of
 from muster.store.disk.backups import read_backup
@@ -95,7 +95,7 @@ def _save(context: Context, stage: Path, timeout_s: float | None) -> m.Manifest:
         context, lambda: save_store(context.requests.backup_store(), stage / m.STORE, replace=False)
     )
     header = store.header
-    state = state_of(store)
+    state, contents = outline_of(store)
     programs = programs_of(state)
     missing = dict[str, str]()
     shared = None
@@ -126,7 +126,6 @@ def _save(context: Context, stage: Path, timeout_s: float | None) -> m.Manifest:
     saved_blobs, missing_blobs = blobs.save(context, state, stage)
     saved_databases, missing_databases = databases.save(context, state, stage)
     missing |= missing_blobs | missing_databases
-    contents = contents_of(state)
     return m.Manifest(
         is_complete=not missing,
         cluster=header.cluster,

@@ -232,8 +232,7 @@ def _read_all(files: DiskFiles) -> None:
     load_promises(read_record(files, WITNESS_NAME), path=files.describe(WITNESS_NAME))
     superblock = read_superblock(files)
     if superblock is not None and not superblock.is_retired:
-        newest = SnapshotStore(files).newest()
-        read_journal(files, superblock, newest[0] if newest is not None else None)
+        read_journal(files, superblock, SnapshotStore(files).newest())
 
 
 # --- who uses it --------------------------------------------------------------------------------

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import collections
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from muster_protocol.errors import RemoteError
-
 if TYPE_CHECKING:
+    from muster.store.commands.tally import Tally
+    from muster.store.disk.backups import Backup
     from muster_protocol.programs.records import Program
     from muster_protocol.programs.rollouts import Rollout
     from muster_protocol.scheduler.stored import StoredPrograms
@@ -87,24 +86,35 @@ def unfinished_rollouts(stored: StoredPrograms) -> dict[str, Rollout]:
     }
 
 
+def outline_of(backup: Backup) -> tuple[Registry, Contents]:
+    """The cluster's own records in a backup, and the count of all that it has. Users' keys and
+    agents' data are not kept in memory. Errors: StorageCorrupt, ReleaseTooOld, OSError."""
+    from muster.store.commands.tally import Tally
+    from muster.store.disaster_recovery import state_of
+
+    tally = Tally()
+    records = state_of(backup, keeps=lambda item: not tally.count(item))
+    return records, _contents(records, tally)
+
+
 def contents_of(state: Registry) -> Contents:
     """Count what a state of the store has."""
-    from muster_protocol.agents.queue import is_unfinished
+    from muster.store.commands.tally import Tally
+    from muster_protocol.scheduler.stored import items
+
+    tally = Tally()
+    for item in items(state.read, ""):
+        tally.count(item)
+    return _contents(state, tally)
+
+
+def _contents(state: Registry, tally: Tally) -> Contents:
     from muster_protocol.programs.agent_names import program_of_key
-    from muster_protocol.programs.records import ENTRIES, SECRETS, STATES
+    from muster_protocol.programs.records import SECRETS
     from muster_protocol.scheduler.stored import StoredReader, items
 
     stored = StoredReader().read(state.read, "")
     programs = programs_of(state)
-    queued = collections.Counter[str]()
-    planned = collections.Counter[str]()
-    for item in items(state.read, ENTRIES):
-        if is_unfinished(item.value):
-            queued[program_of_key(item.key.removeprefix(ENTRIES))] += 1
-    agents = 0
-    for item in items(state.read, STATES):
-        agents += 1
-        planned[program_of_key(item.key.removeprefix(STATES))] += _plans(item.value)
     ended = {
         name
         for (name, _), entry in stored.allocations.items()
@@ -120,11 +130,11 @@ def contents_of(state: Registry) -> Contents:
     }
     sealed = (program_of_key(item.key.removeprefix(SECRETS)) for item in items(state.read, SECRETS))
     return Contents(
-        keys=len(state),
+        keys=tally.keys,
         programs=list(programs),
-        agents=agents,
-        queued=dict(queued),
-        planned=dict(+planned),
+        agents=tally.agents,
+        queued=dict(tally.queued),
+        planned=dict(+tally.planned),
         jobs=[
             name for name, program in once.items() if not (program.has_schedule or name in ended)
         ],
@@ -134,13 +144,3 @@ def contents_of(state: Registry) -> Contents:
         sealed=[name for name in dict.fromkeys(sealed) if name in programs],
         rollouts=list(unfinished_rollouts(stored)),
     )
-
-
-def _plans(saved: bytes) -> int:
-    """The planned actions of one agent, without its `schedules`."""
-    from muster_protocol.agents.state import SAVED_STATES
-
-    try:
-        return sum(not timer.period_s for timer in SAVED_STATES.decode(saved).timers)
-    except RemoteError:
-        return 0  # its agent cannot load this state either, and reports that

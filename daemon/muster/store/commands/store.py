@@ -18,7 +18,7 @@ from muster.control.cli.context import Command, Context, Exit
 from muster.control.cli.parser import Parser, Verbs
 from muster.control.cli.render import Block, Styled
 from muster.store.commands import recovery
-from muster.store.commands.contents import Contents, contents_of, counted
+from muster.store.commands.contents import Contents, contents_of, counted, outline_of
 from muster_protocol.errors import LocalError, UsageError
 from muster_protocol.units import short_size
 
@@ -186,10 +186,8 @@ def _slices(items: Iterator[BackupItem]) -> Iterator[bytes]:
 
 
 def _described(path: Path, backup: Backup) -> BackupResult:
-    from muster.store.disaster_recovery import state_of
-
     fields = msgspec.structs.asdict(backup.header)
-    contents = contents_of(state_of(backup))
+    _, contents = outline_of(backup)
     del fields["format"], fields["voters"]
     return BackupResult(
         file=str(path),
@@ -246,7 +244,8 @@ def _restore(args: argparse.Namespace, context: Context) -> None:
     from muster.store.disk.backups import read_backup
 
     backup = read_backup(Path(args.file))
-    contents = contents_of(state_of(backup))
+    state = state_of(backup)  # the directory's owner may be unable to read the file
+    contents = contents_of(state)
     directory, _ = recovery.state_directory_and_name(args, context)
     machine = read_machine_id()  # before we are the directory's owner, who may see less than root
     if not directory.is_dir():
@@ -259,7 +258,7 @@ def _restore(args: argparse.Namespace, context: Context) -> None:
             _ask(directory, former, context)
         entropy = SystemEntropy()
         identity, _ = load_or_create(files, entropy, machine=machine)
-        new, revision = restore(files, identity.node_id, backup, entropy)
+        new, revision = restore(files, identity.node_id, backup, entropy, state=state)
     result = RestoreResult(
         directory=str(directory),
         node=new.node,

@@ -13,14 +13,14 @@ from __future__ import annotations
 
 import hashlib
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Annotated, BinaryIO, Final
 
 import msgspec
 
 from muster.base.atomic_files import replacing
-from muster.base.records import encode_record, valid_records
+from muster.base.records import encode_record, stream_records
 from muster_protocol.base.wire.framing import Decoder, encode
 from muster_protocol.errors import LocalError, RemoteError, StorageCorrupt
 from muster_protocol.types import HexId, UInt
@@ -63,7 +63,8 @@ class Backup(msgspec.Struct, frozen=True):
     """A complete and verified backup."""
 
     header: BackupFileHeader
-    slices: tuple[bytes, ...]
+    slices: Iterable[bytes]
+    """Each iteration reads the file again. Errors: StorageCorrupt if it has changed; OSError."""
     sha256: str
     size_bytes: int
 
@@ -102,26 +103,31 @@ def _write_records(file: BinaryIO, header: BackupFileHeader, slices: Iterable[by
 
 
 def read_backup(path: Path) -> Backup:
-    """Read and verify a whole backup. Blocks.
+    """Verify a whole backup, without keeping its data in memory. Blocks.
 
     Errors: StorageCorrupt for an incomplete backup, another file or a later format; OSError.
     """
     if path.exists() and not path.is_file():
         raise StorageCorrupt(f"{path}: not a regular file")
-    with path.open("rb") as file:
-        data = file.read(BACKUP_BYTES_MAX + 1)
-    if len(data) > BACKUP_BYTES_MAX:
+    size_bytes = path.stat().st_size
+    if size_bytes > BACKUP_BYTES_MAX:
         raise StorageCorrupt(f"{path}: too large to be a backup")
-    records, sound_bytes = valid_records(data)
-    if not records or records[0][0] != HEADER:
-        raise StorageCorrupt(f"{path}: not a backup of a muster store")
-    if sound_bytes < len(data):
-        raise StorageCorrupt(f"{path}: damaged at byte {sound_bytes}: use another backup")
-    if records[-1][0] != END:
+    records = _records(path)
+    kind, first = next(records, (0, b""))
+    if kind != HEADER:
+        raise _invalid(path, 0)
+    digest = hashlib.sha256()
+    count = 0
+    payload = first
+    for kind, payload in records:
+        if kind == SLICE:
+            digest.update(payload)
+            count += 1
+    if kind != END:
         raise StorageCorrupt(f"{path}: incomplete: use another backup")
     try:
-        header = _HEADERS.decode(records[0][1])
-        end = _ENDS.decode(records[-1][1])
+        header = _HEADERS.decode(first)
+        end = _ENDS.decode(payload)
     except RemoteError as error:
         raise StorageCorrupt(f"{path}: not a backup of a muster store: {error}") from error
     if header.format != BACKUP_FORMAT:
@@ -129,10 +135,36 @@ def read_backup(path: Path) -> Backup:
             f"this backup has format {header.format}, but this release reads only {BACKUP_FORMAT}"
         )
         raise StorageCorrupt(f"{path}: {message}")
-    slices = tuple(payload for kind, payload in records[1:-1] if kind == SLICE)
-    digest = hashlib.sha256()
-    for part in slices:
-        digest.update(part)
-    if len(slices) != end.slices or digest.digest() != end.sha256:
+    if count != end.slices or digest.digest() != end.sha256:
         raise StorageCorrupt(f"{path}: damaged, the checksum does not match: use another backup")
-    return Backup(header, slices, digest.hexdigest(), len(data))
+    return Backup(header, _Slices(path, end.sha256), digest.hexdigest(), size_bytes)
+
+
+class _Slices(msgspec.Struct, frozen=True):
+    """The slices in a file that had this digest when it was verified."""
+
+    path: Path
+    sha256: bytes
+
+    def __iter__(self) -> Iterator[bytes]:
+        digest = hashlib.sha256()
+        for kind, payload in _records(self.path):
+            if kind == SLICE:
+                digest.update(payload)
+                yield payload
+        if digest.digest() != self.sha256:
+            raise StorageCorrupt(f"{self.path}: has changed while it was read")
+
+
+def _records(path: Path) -> Iterator[tuple[int, bytes]]:
+    with path.open("rb") as file:
+        yield from stream_records(
+            lambda offset, size: os.pread(file.fileno(), size, offset),
+            lambda offset: _invalid(path, offset),
+        )
+
+
+def _invalid(path: Path, offset: int) -> StorageCorrupt:
+    if offset == 0:
+        return StorageCorrupt(f"{path}: not a backup of a muster store")
+    return StorageCorrupt(f"{path}: damaged at byte {offset}: use another backup")

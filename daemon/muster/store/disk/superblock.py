@@ -9,15 +9,17 @@ or of an earlier state of this one, are never mixed in (D23).
 
 from __future__ import annotations
 
+import contextlib
+import functools
 import hashlib
 import re
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Annotated, Final
 
 import msgspec
 
-from muster.base.files import Files, ReadFile, write_atomically, written_whole
-from muster.base.records import RECOVERY_HINT, encode_record, scan_records
+from muster.base.files import TEMPORARY, Files, ReadFile, write_atomically, written_whole
+from muster.base.records import RECOVERY_HINT, damaged, encode_record, scan_records, stream_records
 from muster_protocol.base.wire.framing import Decoder, encode
 from muster_protocol.base.wire.raft import Configuration, Entry, Generation, Manifest
 from muster_protocol.errors import RemoteError, StorageCorrupt
@@ -92,21 +94,18 @@ def write_superblock(files: Files, block: Superblock) -> None:
 # `snapshot-<index>-<term>.snap` holds the encoded slices of the state as records. The last record
 # is the manifest, with the SHA-256 of everything before it. A snapshot counts as soon as its file
 # has its final name durably. Only then may the journal drop the entries that it covers. Only the
-# newest snapshot is retained. Everything here blocks, so it runs outside the event loop.
+# newest snapshot is retained. Everything here blocks, so it runs outside the event loop. Files
+# are read and written record by record, so no snapshot is ever in memory as a whole.
 
 _NAME: Final = re.compile(r"^snapshot-(\d{20})-(\d{20})\.snap$")
 _SLICE = 0x20
 _MANIFEST = 0x21
 _INCOMING: Final = "snapshot.incoming"
+_FETCHED: Final = "snapshot.fetched" + TEMPORARY
 _MANIFESTS: Decoder[Manifest] = Decoder(Manifest)
 
 SNAPSHOT_BYTES_MAX: Final = 1024 * 1024 * 1024
 """One gigabyte: sixteen times the state that fits the memory target. Larger offers are refused."""
-
-
-Data = bytes | bytearray
-"""Received data, in the type in which it arrived. A copy of that size would hold the GIL
-for too long."""
 
 
 def is_snapshot(name: str) -> bool:
@@ -115,8 +114,8 @@ def is_snapshot(name: str) -> bool:
 
 
 def is_incoming(name: str) -> bool:
-    """Whether a file of this name is a snapshot that is still being written."""
-    return name == _INCOMING
+    """Whether a file of this name is a snapshot that is still being written or fetched."""
+    return name in (_INCOMING, _FETCHED)
 
 
 class SnapshotStore:
@@ -125,14 +124,23 @@ class SnapshotStore:
     def __init__(self, files: Files) -> None:
         self._files = files
 
-    def newest(self) -> tuple[Manifest, list[bytes]] | None:
-        """The newest snapshot's manifest and slices, verified; None if there is none.
+    def newest(self) -> Manifest | None:
+        """Verify the newest snapshot, and return its manifest; None if there is none.
 
         Errors: StorageCorrupt naming the file. It cannot be skipped, because the journal no longer
         has the entries that it covers.
         """
         names = self._names()
-        return self._load(names[-1]) if names else None
+        if not names:
+            return None
+        manifest = self._verify(names[-1])
+        if names[-1] != _name(manifest):
+            raise self._mismatch(names[-1])
+        return manifest
+
+    def slices(self, manifest: Manifest) -> Iterator[bytes]:
+        """Read the slices of a snapshot. Errors: StorageCorrupt, StorageError."""
+        return self._slices(_name(manifest))
 
     def write(
         self, slices: Iterable[bytes], *, previous: Entry, last: Entry, configuration: Configuration
@@ -149,7 +157,7 @@ class SnapshotStore:
                 handle.write(record)
             manifest = Manifest(previous, last, configuration, size, digest.digest())
             handle.write(encode_record(_MANIFEST, encode(manifest)))
-        self._publish(manifest)
+        self._publish(_INCOMING, manifest)
         return manifest
 
     def open_data(self, manifest: Manifest) -> ReadFile | None:
@@ -162,16 +170,33 @@ class SnapshotStore:
         data = self._files.read(_name(manifest))
         return None if data is None else data[: manifest.size_bytes]
 
-    def install(self, manifest: Manifest, data: Data) -> None:
-        """Store a leader's snapshot that `verified_slices` has accepted, durably.
+    def receive(self, offset: int, piece: bytes) -> None:
+        """Write the next piece of a leader's snapshot. The offset 0 begins another snapshot.
+        Errors: StorageError."""
+        if offset == 0:
+            self.discard_received()
+        with contextlib.closing(self._files.append(_FETCHED)) as handle:
+            handle.write(piece)
 
-        From then on it is this node's newest snapshot, so first check that its slices can be
-        restored. Errors: StorageError.
+    def discard_received(self) -> None:
+        """Free the space of the pieces that `receive` has written."""
+        self._files.remove(_FETCHED)
+
+    def install(self, manifest: Manifest, check: Callable[[Iterable[bytes]], object]) -> None:
+        """Make the received pieces this node's newest snapshot, durably. There is no way back, so
+        `check` gets its slices first, and raises RemoteError if they cannot be restored.
+
+        Errors: RemoteError if this is not the snapshot that was offered; StorageError.
         """
-        with written_whole(self._files, _INCOMING) as handle:
-            handle.write(data)
+        with contextlib.closing(self._files.append(_FETCHED)) as handle:
             handle.write(encode_record(_MANIFEST, encode(manifest)))
-        self._publish(manifest)
+            handle.sync()
+        try:
+            self._verify(_FETCHED)
+            check(self._slices(_FETCHED))
+        except StorageCorrupt as error:
+            raise RemoteError("snapshot", "the snapshot's data does not have its digest") from error
+        self._publish(_FETCHED, manifest)
 
     def remove_older(self, manifest: Manifest) -> None:
         """Remove all other snapshots."""
@@ -179,42 +204,46 @@ class SnapshotStore:
             if name != _name(manifest):
                 self._files.remove(name)
 
-    def _publish(self, manifest: Manifest) -> None:
-        self._files.rename(_INCOMING, _name(manifest))
+    def _publish(self, name: str, manifest: Manifest) -> None:
+        self._files.rename(name, _name(manifest))
         self._files.sync_directory()
 
     def _names(self) -> list[str]:
         return [name for name in self._files.names() if is_snapshot(name)]
 
-    def _load(self, name: str) -> tuple[Manifest, list[bytes]]:
+    def _records(self, name: str) -> Iterator[tuple[int, bytes]]:
         path = self._files.describe(name)
-        data = self._files.read(name) or b""
-        records = scan_records(data, path=path)
+        if (file := self._files.open(name)) is None:
+            raise StorageCorrupt(f"{path}: is missing")
+        with contextlib.closing(file):
+            yield from stream_records(file.read_at, functools.partial(damaged, path))
+
+    def _slices(self, name: str) -> Iterator[bytes]:
+        for kind, payload in self._records(name):
+            if kind == _MANIFEST:
+                return
+            yield payload
+        raise self._mismatch(name)
+
+    def _verify(self, name: str) -> Manifest:
+        """The manifest at the end of a file. Errors: StorageCorrupt unless the rest matches it."""
+        digest = hashlib.sha256()
+        records = self._records(name)
+        kind, payload = next(records, (0, b""))
+        for following in records:
+            digest.update(encode_record(kind, payload))
+            kind, payload = following
         try:
-            kind, payload = records[-1]
             manifest = _MANIFESTS.decode(payload)
-        except (IndexError, RemoteError) as error:
-            raise StorageCorrupt(f"{path}: has no manifest") from error
-        digest = hashlib.sha256(memoryview(data)[: manifest.size_bytes]).digest()
-        if kind != _MANIFEST or name != _name(manifest) or digest != manifest.sha256:
-            raise StorageCorrupt(
-                f"{path}: damaged, it does not match its manifest. {RECOVERY_HINT}"
-            )
-        return manifest, [payload for _, payload in records[:-1]]
+        except RemoteError as error:
+            raise StorageCorrupt(f"{self._files.describe(name)}: has no manifest") from error
+        if kind != _MANIFEST or digest.digest() != manifest.sha256:
+            raise self._mismatch(name)
+        return manifest
 
-
-def verified_slices(manifest: Manifest, data: Data) -> list[bytes]:
-    """The slices of a snapshot that a leader sent.
-
-    Errors: RemoteError("snapshot") if it does not match the manifest.
-    """
-    if len(data) != manifest.size_bytes or hashlib.sha256(data).digest() != manifest.sha256:
-        raise RemoteError("snapshot", "the snapshot's data does not have its digest")
-    try:
-        records = scan_records(data, path="snapshot from the leader")
-    except StorageCorrupt as error:
-        raise RemoteError("snapshot", str(error)) from error
-    return [payload for _, payload in records]
+    def _mismatch(self, name: str) -> StorageCorrupt:
+        path = self._files.describe(name)
+        return StorageCorrupt(f"{path}: damaged, it does not match its manifest. {RECOVERY_HINT}")
 
 
 def _name(manifest: Manifest) -> str:

@@ -209,10 +209,11 @@ class StoreHandlers(Handlers[StoreAccess]):
             await self._clock.sleep(CATCH_UP_POLL_INTERVAL_S)
         voter = consistency.voter
         electorate = voter.committed_configuration
-        state = voter.replica.registry
+        state = voter.replica.loaded()
         if params.stale:
             state, _ = await consistency.local_state()
         captured = state.capture()
+        del state  # a slow client must not keep a state in memory that a snapshot has replaced
         self._audit.command(caller, "store backup", {"revision": captured.revision})
         yield p.BackupItem(header=self._backup_header(captured, electorate))
         count = 0

@@ -54,7 +54,7 @@ class Installing:
 
 
 class Transfer:
-    """The data that a follower has received, so that an interrupted transfer resumes where it
+    """How much a follower has received, so that an interrupted transfer resumes where it
     stopped (D27).
 
     The follower requests the data from an offset on. The received part belongs to
@@ -62,55 +62,45 @@ class Transfer:
     again from the beginning, and so does one after data with a wrong digest. A new leader with the
     very same manifest may send the rest.
 
-    The data is kept in memory, for one snapshot at most. After a restart it is fetched again.
-    Rejected: to keep it on the disk, where it would have to be synced, or checked again.
+    The data is in a file that is not synced before it is complete. So after a restart it is fetched
+    again.
     """
 
     def __init__(self) -> None:
         self._manifest: Manifest | None = None
-        self._data = bytearray()
-
-    @property
-    def received_bytes(self) -> int:
-        return len(self._data)
+        self.received_bytes = 0
 
     @property
     def is_complete(self) -> bool:
         """Whether all data of the snapshot has arrived. Its digest is not checked here."""
-        return self._manifest is not None and len(self._data) == self._manifest.size_bytes
+        return self._manifest is not None and self.received_bytes == self._manifest.size_bytes
 
     def begin(self, manifest: Manifest) -> int:
         """Start or continue the transfer of this snapshot. Returns the first byte to ask for."""
         if manifest != self._manifest:
             self._manifest = manifest
-            self._data = bytearray()
-        return len(self._data)
+            self.received_bytes = 0
+        return self.received_bytes
 
-    def add(self, piece: bytes) -> None:
-        """Add the next piece.
+    def add(self, piece: bytes) -> int:
+        """Count the next piece, and return its offset.
 
         Errors: RemoteError("snapshot") if there is more data than the manifest says. Then nothing
         that arrived can be trusted, and the next transfer starts from the beginning.
         """
         assert self._manifest is not None, "no transfer was begun"
-        if not piece or len(self._data) + len(piece) > self._manifest.size_bytes:
+        if not piece or self.received_bytes + len(piece) > self._manifest.size_bytes:
             self.forget()
             raise RemoteError("snapshot", "the leader sent something else than the rest")
-        self._data += piece
+        offset = self.received_bytes
+        self.received_bytes += len(piece)
+        return offset
 
-    def release(self) -> bytearray:
-        """Hand over the data and keep nothing. The data is not copied: a copy of a large store
-        would block the event loop for some 50 ms."""
-        data = self._data
-        self.forget()
-        return data
-
-    def overtaken(self, index: int) -> None:
-        """The log has been applied up to `index`. Drop a snapshot that is no newer."""
-        if self._manifest is not None and self._manifest.last.index <= index:
-            self.forget()
+    def is_overtaken(self, index: int) -> bool:
+        """Whether the data is of no use, now that the log has been applied up to `index`."""
+        return self._manifest is not None and self._manifest.last.index <= index
 
     def forget(self) -> None:
         """The next transfer starts from the beginning."""
         self._manifest = None
-        self._data = bytearray()
+        self.received_bytes = 0

@@ -188,7 +188,7 @@ def test_a_voter_starts_behind_its_snapshot_without_a_place_for_temporary_files(
     a_voter(files, snapshot_at=7)
     newest = SnapshotStore(files).newest()
     assert newest is not None
-    journal, _ = open_journal(files, BLOCK, newest[0])
+    journal, _ = open_journal(files, BLOCK, newest)
     rng = random.Random(1)
     core = RaftCore(me=NodeId(ME), journal=journal, rng=rng, now=0.0, apply=lambda *_: None)
     assert core.applied_index == 7
@@ -201,7 +201,7 @@ def test_the_recovered_voter_leads_alone_and_commits() -> None:
     block = recovered(files)
     newest = SnapshotStore(files).newest()
     assert newest is not None
-    journal, torn = open_journal(files, block, newest[0])
+    journal, torn = open_journal(files, block, newest)
     assert torn == 0
     applied: list[int] = []
     core = RaftCore(
@@ -237,7 +237,7 @@ def test_the_new_state_goes_on_in_segments_of_its_own_and_starts_again() -> None
     newest = SnapshotStore(files).newest()
     assert newest is not None
     for start in range(3):
-        journal, _ = open_journal(files, block, newest[0])
+        journal, _ = open_journal(files, block, newest)
         assert journal.last_index == 14 + start
         journal.setCurrentTerm(5 + start, ME)
         journal.add(put(100 + start), 15 + start, 5 + start)
@@ -340,7 +340,7 @@ def what_a_start_finds(directory: Directory) -> tuple[str, int, int, tuple[Voter
     block = finish_replacement(files)
     assert block is not None
     newest = SnapshotStore(files).newest()
-    journal, _ = open_journal(files, block, newest[0] if newest is not None else None)
+    journal, _ = open_journal(files, block, newest)
     journal.close()
     voter = found_on(files)
     again = content_of(files)

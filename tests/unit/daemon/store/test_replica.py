@@ -13,7 +13,7 @@ import trio
 from muster.base.net.peers import PeerConnection
 from muster.base.world import SeededEntropy, TrioClock
 from muster.store import replica
-from muster.store.disk.superblock import SnapshotStore, verified_slices
+from muster.store.disk.superblock import SnapshotStore
 from muster.store.replica import SNAPSHOTS, fetch_snapshot, serve_snapshot
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.base.wire.hello import Purpose
@@ -75,6 +75,24 @@ class Leader:
             return  # as the voter does
 
 
+class Follower(Transfer):
+    """A transfer with the disk to which it goes."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.store = SnapshotStore(SimDisk(random.Random(2)).mount())
+
+    async def fetch(self, a: PeerNode, b: PeerNode, manifest: Manifest) -> None:
+        async def write(offset: int, piece: bytes) -> None:
+            self.store.receive(offset, piece)
+
+        await fetch_snapshot(b.streams, TrioClock(), a.id, a.address, manifest, self, write=write)
+
+    def installed(self, manifest: Manifest) -> list[bytes]:
+        self.store.install(manifest, list)
+        return list(self.store.slices(manifest))
+
+
 async def pair(nursery: trio.Nursery, leader: Leader) -> tuple[PeerNode, PeerNode]:
     fabric = SimFabric(SeededEntropy("snapshots").stream("net"))
     networks = [fabric.host(f"10.0.0.{number}", SimClock()) for number in (1, 2)]
@@ -94,12 +112,12 @@ def small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def fetch_in_vain(
-    leader: Leader, a: PeerNode, b: PeerNode, manifest: Manifest, transfer: Transfer
+    leader: Leader, a: PeerNode, b: PeerNode, manifest: Manifest, transfer: Follower
 ) -> None:
     """The leader's side of the transfer breaks after five pieces."""
     leader.pieces = 5
     with pytest.raises((RemoteError, trio.BrokenResourceError)):
-        await fetch_snapshot(b.streams, TrioClock(), a.id, a.address, manifest, transfer)
+        await transfer.fetch(a, b, manifest)
     leader.pieces = float("inf")
 
 
@@ -107,14 +125,14 @@ async def test_a_transfer_that_broke_goes_on_where_it_ended_over_another_connect
     nursery: trio.Nursery, autojump_clock: trio.testing.MockClock
 ) -> None:
     del autojump_clock
-    leader, transfer = Leader(), Transfer()
+    leader, transfer = Leader(), Follower()
     a, b = await pair(nursery, leader)
     manifest = leader.take(9)
     await fetch_in_vain(leader, a, b, manifest, transfer)
     assert transfer.received_bytes == 500
-    await fetch_snapshot(b.streams, TrioClock(), a.id, a.address, manifest, transfer)
+    await transfer.fetch(a, b, manifest)
     assert sum(map(len, leader.sent)) == manifest.size_bytes
-    assert len(verified_slices(manifest, transfer.release())) == 20
+    assert len(transfer.installed(manifest)) == 20
     nursery.cancel_scope.cancel()
 
 
@@ -122,14 +140,14 @@ async def test_a_transfer_goes_on_while_a_newer_snapshot_removes_its_file(
     nursery: trio.Nursery, autojump_clock: trio.testing.MockClock
 ) -> None:
     del autojump_clock
-    leader, transfer = Leader(), Transfer()
+    leader, transfer = Leader(), Follower()
     a, b = await pair(nursery, leader)
     manifest = leader.take(9)
     leader.on_piece = lambda: leader.take(12) if len(leader.sent) == 3 else None
-    await fetch_snapshot(b.streams, TrioClock(), a.id, a.address, manifest, transfer)
+    await transfer.fetch(a, b, manifest)
     assert leader.store.read_data(manifest) is None
     assert len(leader.sent) > 3
-    assert len(verified_slices(manifest, transfer.release())) == 20
+    assert len(transfer.installed(manifest)) == 20
     nursery.cancel_scope.cancel()
 
 
@@ -137,15 +155,15 @@ async def test_a_snapshot_that_took_its_place_begins_anew(
     nursery: trio.Nursery, autojump_clock: trio.testing.MockClock
 ) -> None:
     del autojump_clock
-    leader, transfer = Leader(), Transfer()
+    leader, transfer = Leader(), Follower()
     a, b = await pair(nursery, leader)
     old = leader.take(9)
     await fetch_in_vain(leader, a, b, old, transfer)
     new = leader.take(12)
     with pytest.raises(RemoteError, match="another snapshot"):
-        await fetch_snapshot(b.streams, TrioClock(), a.id, a.address, old, transfer)
-    await fetch_snapshot(b.streams, TrioClock(), a.id, a.address, new, transfer)
-    assert len(verified_slices(new, transfer.release())) == 20
+        await transfer.fetch(a, b, old)
+    await transfer.fetch(a, b, new)
+    assert len(transfer.installed(new)) == 20
     nursery.cancel_scope.cancel()
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import stat
+import tracemalloc
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -12,6 +13,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from muster.store.commands.contents import contents_of, outline_of
 from muster.store.disaster_recovery import state_of
 from muster.store.disk.backups import BackupFileHeader, read_backup, write_backup
 from muster_protocol.errors import LocalError, StorageCorrupt
@@ -133,3 +135,27 @@ def test_a_backup_of_no_time_is_refused(tmp_path: Path, wall: float) -> None:
     write_backup(path, odd, registry.capture().slices(), replace=False)
     with pytest.raises(StorageCorrupt):
         read_backup(path)
+
+
+def test_a_backup_is_checked_without_its_data_in_memory(tmp_path: Path) -> None:
+    registry = Registry()
+    for number in range(100):
+        registry.apply(Command("1" * 32, number + 1, 0, 1.0, Put(f"k{number}", bytes(140_000))))
+    path = backup_in(tmp_path, registry)
+    expected = contents_of(registry)
+    tracemalloc.start()
+    try:
+        _, contents = outline_of(read_backup(path))
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert (contents, contents.keys) == (expected, 100)
+    assert peak < registry.store_bytes / 4
+
+
+def test_a_backup_that_is_replaced_after_its_check_is_refused(tmp_path: Path) -> None:
+    backup = read_backup(path := backup_in(tmp_path))
+    path.unlink()
+    backup_in(tmp_path, a_registry(4))
+    with pytest.raises(StorageCorrupt, match="has changed"):
+        state_of(backup)

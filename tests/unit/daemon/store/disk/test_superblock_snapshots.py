@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 
 from muster.base.files import DiskFiles
-from muster.store.disk.superblock import SnapshotStore, verified_slices
+from muster.store.disk.superblock import SnapshotStore
+from muster.store.replica import check_slices
 from muster_protocol.base.wire.raft import Configuration, Entry, Manifest, Voter
 from muster_protocol.errors import DiskFull, RemoteError, StorageCorrupt, StorageError
 from muster_simulator.machines.disk import SimDisk
@@ -39,7 +40,8 @@ def test_the_newest_snapshot_comes_back(files: DiskFiles) -> None:
     assert store.newest() is None
     write(store, 9)
     newest = write(store, 100)
-    assert store.newest() == (newest, [b"slice 100", b"more"])
+    assert store.newest() == newest
+    assert list(store.slices(newest)) == [b"slice 100", b"more"]
     store.remove_older(newest)
     assert [name for name in files.names() if name.endswith(".snap")] == [
         f"snapshot-{100:020d}-{3:020d}.snap"
@@ -51,9 +53,11 @@ def test_a_snapshot_travels_and_is_the_same(files: DiskFiles, tmp_path: Path) ->
     data = SnapshotStore(files).read_data(manifest)
     assert data is not None
     other = DiskFiles(tmp_path / "other")
-    assert verified_slices(manifest, data) == [b"slice 9", b"more"]
-    SnapshotStore(other).install(manifest, data)
-    assert SnapshotStore(other).newest() == (manifest, [b"slice 9", b"more"])
+    SnapshotStore(other).receive(0, b"of an earlier transfer")
+    SnapshotStore(other).receive(0, data)
+    SnapshotStore(other).install(manifest, list)
+    assert SnapshotStore(other).newest() == manifest
+    assert list(SnapshotStore(other).slices(manifest)) == [b"slice 9", b"more"]
     other.close()
 
 
@@ -62,9 +66,18 @@ def test_data_that_is_not_the_manifests_is_refused(files: DiskFiles) -> None:
     manifest = write(store, 9)
     data = store.read_data(manifest)
     assert data is not None
-    for wrong in (data[:-1], data + b"x", bytes([data[0] ^ 1]) + data[1:]):
-        with pytest.raises(RemoteError):
-            verified_slices(manifest, wrong)
+    follower = SnapshotStore(SimDisk(random.Random(1)).mount())
+    own = write(follower, 5)
+    flipped = [data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :] for at in range(len(data))]
+    for wrong in (*(data[:at] for at in range(len(data))), data + b"x", data * 2, *flipped):
+        follower.receive(0, wrong)
+        with pytest.raises(RemoteError, match="digest"):
+            follower.install(manifest, list)
+        assert follower.newest() == own
+    follower.receive(0, data)
+    with pytest.raises(RemoteError):  # it has its digest, but is no state of a store
+        follower.install(manifest, check_slices)
+    assert follower.newest() == own
 
 
 def test_d13_a_damaged_snapshot_refuses_to_start(files: DiskFiles, tmp_path: Path) -> None:
@@ -82,7 +95,7 @@ def test_a_half_written_snapshot_does_not_count(files: DiskFiles, tmp_path: Path
     (tmp_path / "snapshot.incoming").write_bytes(b"half")
     newest = SnapshotStore(files).newest()
     assert newest is not None
-    assert newest[0].last.index == 9
+    assert newest.last.index == 9
 
 
 def test_a_snapshot_that_fails_frees_what_it_took() -> None:
@@ -106,4 +119,4 @@ def test_a_snapshot_without_space_frees_what_it_took() -> None:
     assert disk.used_bytes() == size
     newest = store.newest()
     assert newest is not None
-    assert newest[0] == kept
+    assert newest == kept

@@ -24,9 +24,8 @@ def test_an_interrupted_transfer_goes_on_where_it_stopped() -> None:
     transfer.add(b"0123")
     assert transfer.begin(manifest()) == 4
     assert not seen(transfer.is_complete)
-    transfer.add(b"456789")
+    assert transfer.add(b"456789") == 4
     assert transfer.is_complete
-    assert transfer.release() == b"0123456789"
 
 
 @pytest.mark.parametrize("other", [manifest(10), manifest(size=11), manifest(digest=b"e" * 32)])
@@ -38,12 +37,12 @@ def test_another_snapshot_starts_from_the_beginning(other: Manifest) -> None:
     assert transfer.begin(manifest()) == 0
 
 
-def test_released_data_is_not_kept() -> None:
+def test_forgotten_data_is_not_kept() -> None:
     """So data with a wrong digest is fetched again as a whole."""
     transfer = Transfer()
     transfer.begin(manifest())
     transfer.add(b"0123456789")
-    transfer.release()
+    transfer.forget()
     assert not transfer.is_complete
     assert transfer.begin(manifest()) == 0
 
@@ -62,7 +61,5 @@ def test_a_snapshot_that_the_log_has_overtaken_is_not_kept() -> None:
     transfer = Transfer()
     transfer.begin(manifest(9))
     transfer.add(b"0123")
-    transfer.overtaken(8)
-    assert transfer.received_bytes == 4
-    transfer.overtaken(9)
-    assert transfer.received_bytes == 0
+    assert not transfer.is_overtaken(8)
+    assert transfer.is_overtaken(9)

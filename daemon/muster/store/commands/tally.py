@@ -1,0 +1,44 @@
+"""Counts the data of a store entry by entry, so that a backup need not be in memory."""
+
+from __future__ import annotations
+
+import collections
+
+from muster_protocol.agents.queue import is_unfinished
+from muster_protocol.agents.state import SAVED_STATES
+from muster_protocol.errors import RemoteError
+from muster_protocol.programs.agent_names import program_of_key
+from muster_protocol.programs.records import ENTRIES, STATES
+from muster_protocol.store.commands import KeyValue
+
+
+class Tally:
+    """Counts users' keys and agents' data, which are the bulk of a store."""
+
+    def __init__(self) -> None:
+        self.keys = 0
+        self.agents = 0
+        self.queued = collections.Counter[str]()
+        self.planned = collections.Counter[str]()
+
+    def count(self, item: KeyValue) -> bool:
+        """Count an entry. False if it is a record of the cluster instead."""
+        if item.key.startswith(ENTRIES):
+            if is_unfinished(item.value):
+                self.queued[program_of_key(item.key.removeprefix(ENTRIES))] += 1
+        elif item.key.startswith(STATES):
+            self.agents += 1
+            self.planned[program_of_key(item.key.removeprefix(STATES))] += _plans(item.value)
+        elif item.key.startswith("\0"):
+            return False
+        else:
+            self.keys += 1
+        return True
+
+
+def _plans(saved: bytes) -> int:
+    """The planned actions of one agent, without its `schedules`."""
+    try:
+        return sum(not timer.period_s for timer in SAVED_STATES.decode(saved).timers)
+    except RemoteError:
+        return 0  # its agent cannot load this state either, and reports that
