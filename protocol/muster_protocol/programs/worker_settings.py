@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from fnmatch import fnmatchcase
-from pathlib import PurePosixPath
 
 from muster_protocol.programs import workloads
 from muster_protocol.programs.images import repository
@@ -32,7 +31,7 @@ def needed_settings(programs: Iterable[Program], *, default_user: str = "") -> d
 def is_covered(key: str, needed: str, present: Sequence[str]) -> bool:
     """Whether the present values of a setting already allow what this one would."""
     if key == "data":
-        return any(map(PurePosixPath(needed).is_relative_to, present))
+        return any(f"{needed}/".startswith(each.rstrip("/") + "/") for each in present)
     return any(each == needed or fnmatchcase(needed, each) for each in present)
 
 
