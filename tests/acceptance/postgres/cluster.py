@@ -29,7 +29,7 @@ ALLOW: Final = (
     f"{CONFIG} && systemctl reload muster-worker"
 )
 STEPS_MAX: Final = 6
-RECOVERY_TIMEOUT_S: Final = 300.0
+RECOVERY_TIMEOUT_S: Final = 240.0
 COMMAND_TIMEOUT_S: Final = 900.0
 POLL_INTERVAL_S: Final = 2.0
 
@@ -134,7 +134,7 @@ class Cluster:
 
         def is_reported() -> bool:
             problems = self.json("muster status")["problems"]
-            return any(text in each["text"] and each["severity"] != "info" for each in problems)
+            return any(text in each["what"] and each["severity"] != "info" for each in problems)
 
         self.until(is_reported, f"muster status does not say {text!r}")
 

@@ -38,6 +38,8 @@ GRANT ALL ON DATABASE "{name}" TO "{name}";
 
 def add(args: argparse.Namespace, context: Context) -> int:
     """Returns the exit code."""
+    if not args.programs:
+        raise UsageError("name the program that gets the URL with --for")
     if not re.match(SQL_NAME, args.database):
         rule = "use lowercase letters, digits and _, and none of PostgreSQL's own names"
         raise UsageError(f"{args.database!r} cannot name a database: {rule}")

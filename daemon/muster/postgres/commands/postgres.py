@@ -79,7 +79,6 @@ def _add_arguments(parser: Parser) -> None:
         dest="programs",
         metavar="PROGRAM",
         action="append",
-        required=True,
         help="a program or a compose project, which need not exist yet (repeatable)",
     )
     parser.add_argument(

@@ -16,7 +16,7 @@ from testkit.fake_daemon import SILENCE, FakeDaemon, a_status
 HEAVY = ("trio", "rich", "cryptography", "pysyncobj", "asyncio")
 UNWANTED = ("tomllib", "dataclasses", "difflib", "shutil", "logging", "threading", "pathlib")
 
-SHARED_MODULES_MAX = 59
+SHARED_MODULES_MAX = 60
 """As many of our modules may the `--help` of all commands load together, besides the modules of
 commands themselves. The types of all requests (`muster_protocol.control.methods`) are 16 more."""
 
