@@ -6,6 +6,8 @@ asyncio or in a thread, because it would otherwise jump to that action's timeout
 Timeouts count both the jumps and the real time of such work. One that expires by real time is
 cancelled directly, and the clock does not move. So the times of plans and timers are exactly the
 same in each run, however slow the host is.
+
+Real time does not count while a debugger has paused any thread.
 """
 
 from __future__ import annotations
@@ -23,6 +25,7 @@ import trio.testing
 from muster.base.world import TrioClock
 from muster.runtime import asyncio_actions
 from muster.runtime._slots import SLOT_POLL_INTERVAL_S, SlotTable
+from muster.testing._debuggers import is_paused
 
 WALL_EPOCH_S: Final = 1_767_225_600.0
 """The wall clock at the start of a scenario: 2026-01-01T00:00:00Z."""
@@ -32,6 +35,9 @@ THREAD_S: Final = 0.001
 
 TIMEOUT_POLL_INTERVAL_S: Final = 0.01
 """How often to check the timeouts while real time counts."""
+
+PAUSE_S: Final = 1.0
+"""If a check comes so much later, the scenario's own thread was paused, and could not notice it."""
 
 
 class VirtualClock(TrioClock):
@@ -70,6 +76,9 @@ class Pace(trio.abc.Instrument):
         self._counted_at = time.monotonic(), clock.current_time()
         self._was_busy = False
         self._is_polling = False
+        self._is_paused = False
+        self._rate = 0.0
+        """That of `Speed`. The clock's own rate would go on at a breakpoint."""
 
     def actions(self) -> frozenset[object]:
         """The `async` actions that run now, for `is_busy`. Any thread may ask."""
@@ -104,20 +113,23 @@ class Pace(trio.abc.Instrument):
         if self.slots.agents_with_kept():  # such a thread may never end, so time only slows down
             threshold = max(threshold, SLOT_POLL_INTERVAL_S)
         if self.speed is not None:
-            idle_s, rate = self.speed()
+            idle_s, self._rate = self.speed()
             threshold = max(threshold, idle_s)
-            if rate != self.clock.rate:
-                self.clock.rate = rate
         if threshold != self.clock.autojump_threshold:
             self.clock.autojump_threshold = threshold
-        if self._was_busy and not self._is_polling:
+        if (self._was_busy or self._rate) and not self._is_polling:
             self._is_polling = True
             trio.lowlevel.start_thread_soon(self._poll_later, lambda _: None)
 
     def _count(self) -> None:
         real, virtual = self._counted_at
-        self._counted_at = real_now, virtual_now = time.monotonic(), self.clock.current_time()
-        self._elapsed_s += real_now - real if self._was_busy else virtual_now - virtual
+        real_now = time.monotonic()
+        real_s = 0.0 if self._is_paused or real_now - real > PAUSE_S else real_now - real
+        if self._rate:
+            self.clock.jump(real_s * self._rate)
+        virtual_now = self.clock.current_time()
+        self._counted_at = real_now, virtual_now
+        self._elapsed_s += real_s if self._was_busy else virtual_now - virtual
 
     def _poll_later(self) -> None:
         time.sleep(TIMEOUT_POLL_INTERVAL_S)  # trio has no timers in real time here
@@ -126,6 +138,7 @@ class Pace(trio.abc.Instrument):
 
     def _end_overdue(self) -> None:
         self._is_polling = False
+        self._is_paused = is_paused()
         self._count()
         for scope, due in list(self._timeouts.items()):
             if due <= self._elapsed_s:
