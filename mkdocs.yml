@@ -82,6 +82,7 @@ nav:
       - Agent failures: docs/python/agent-failures.md
       - Traces: docs/python/traces.md
       - Test agents: docs/python/test-agents.md
+      - Debug agents: docs/python/debug-agents.md
       - Serve a model: docs/python/serve-a-model.md
       - Dependencies: docs/python/dependencies.md
       - Arguments and results: docs/python/arguments-and-results.md

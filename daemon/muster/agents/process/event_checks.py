@@ -8,6 +8,7 @@ from typing import Final
 import msgspec
 
 from muster.agents.process.open_calls import OpenCalls
+from muster.client._own_files import with_own_files
 from muster.runtime.actions import (
     ERRORS_OF_THE_WORLD,
     REFUSALS,
@@ -75,7 +76,7 @@ def in_action(error: Exception, action: str) -> Exception:
 
 def traceback_notice(error: Exception) -> Notify:
     """The log line for a bug. Its traceback begins in the agent's code, if that is part of it."""
-    text, _ = traces.format_error(error)
+    text = with_own_files(traces.format_error(error)[0])
     return Notify("agent.failed", Severity.ERROR, {"error": text})
 
 

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from muster.agents.process.transactions import Transactions, action_name
 from muster.client import _spans
+from muster.client._own_files import with_own_files
 from muster.client._spans import CONTEXT, Span
 from muster.runtime.agent import Agent, Tick
 from muster.runtime.directives import Asked, Cause, Caused, Fail
@@ -122,7 +123,7 @@ def with_tracebacks(outcome: bytes, agent: str, error: Exception) -> bytes:
     text, remote = traces.format_error(error)
     if is_refusal and not (remote or isinstance(error.__cause__, traces.RemoteTraceback)):
         return outcome
-    own = agent, traces.shortened(text, traces.TRACEBACK_BYTES_MAX)
+    own = agent, traces.shortened(with_own_files(text), traces.TRACEBACK_BYTES_MAX)
     return encode(replace(OUTCOMES.decode(outcome), tracebacks=(*remote[:_REMOTE_MAX], own)))
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import importlib
 import io
+import os
 import shutil
 import sys
 import traceback
@@ -13,6 +14,7 @@ from pathlib import Path
 from typing import Final
 
 import muster_protocol
+from muster.client._own_files import DIRECTORY_VARIABLE
 from muster.runtime.agent import Agent
 from muster_protocol.errors import LocalError, UsageError
 from muster_protocol.limits import BLOB_RESERVE_BYTES
@@ -116,5 +118,6 @@ def advice(error: BaseException, code: AgentCode) -> str:
 
 
 def make_importable(directory: Path) -> None:
-    """Let modules in this directory be found before all others."""
+    """Let modules in this directory be found before all others. Tracebacks leave it out."""
     sys.path.insert(0, str(directory))
+    os.environ[DIRECTORY_VARIABLE] = str(directory)

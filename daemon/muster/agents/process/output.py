@@ -10,6 +10,7 @@ from typing import Final
 
 from muster.agents.process.event_traces import NOTICE_W3C_ID
 from muster.agents.process.lifecycle import EPOCH, KEY
+from muster.client._own_files import with_own_files
 from muster.client._spans import CONTEXT
 from muster.runtime.tracing import TRACE
 from muster_protocol.agents.trace_context import w3c_id
@@ -53,6 +54,7 @@ class TaggedOutput(io.TextIOBase):
         return len(text)
 
     def _write_line(self, epoch: int, line_label: str, line: str) -> None:
+        line = with_own_files(line)
         shown = (line_label + LABEL_END if line_label else "") + line.removeprefix("\r")
         os.write(self._descriptor, f"{EPOCH_TAG}{epoch} {shown}\n".encode(errors="replace"))
 

@@ -32,6 +32,7 @@ import msgspec
 from muster.base.introspection import annotations_of
 from muster.client import _spans
 from muster.client._blob_channel import BlobsUnavailable
+from muster.client._own_files import with_own_files
 from muster.client.batches.generators import (
     GENERATORS_MAX,
     GeneratorIds,
@@ -546,7 +547,7 @@ def _load_input(value: Pickled, python: str, read: Read | None) -> Any:
 def _raised(error: BaseException, node: str, python: str, blobs: BlobStore | None) -> Returned:
     assert error.__traceback__ is not None
     lines = traceback.format_exception(type(error), error, error.__traceback__.tb_next)
-    text = _shortened(f"on {node}\n{''.join(lines).rstrip()}")
+    text = _shortened(f"on {node}\n{with_own_files(''.join(lines)).rstrip()}")
     bytes_max = PICKLE_BYTES_MAX - len(text.encode())
     with contextlib.suppress(Exception):  # if it cannot travel whole, it is shortened below
         whole = _Pickler(_portable(error, python, BLOB_BYTES_MAX), python)

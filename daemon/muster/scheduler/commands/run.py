@@ -60,15 +60,15 @@ def _run_arguments(parser: Parser) -> None:
     parser.add_argument(
         "--pull", action="store_true", help="pull the tag's current image from the registry"
     )
+    parser.add_argument(
+        "--watch", action="store_true", help="deploy again whenever the Python code is saved"
+    )
     add_options(parser)
     parser.usage = "muster run [OPTIONS] -- COMMAND"
     parser.epilog = RUN_HELP
 
 
 def _run(args: argparse.Namespace, context: Context) -> int:
-    from muster.scheduler.commands.job_streams import refuse_input
-    from muster.scheduler.commands.retries import with_pull
-
     if _names_agent(args):
         _take_late_options(args, context)
     name = args.name or args.unit.removesuffix(".service")
@@ -77,6 +77,17 @@ def _run(args: argparse.Namespace, context: Context) -> int:
         reason = packing.why_no_code(args.command)
         raise UsageError(reason or "give the program a name: muster run --name NAME -- COMMAND")
     _refuse_late_options(args, context)
+    if not args.watch:
+        return _deploy(name, args, context)
+    from muster.scheduler.commands.watching import watch
+
+    return watch(args, context, lambda: _deploy(name, args, context))
+
+
+def _deploy(name: str, args: argparse.Namespace, context: Context) -> int:
+    from muster.scheduler.commands.job_streams import refuse_input
+    from muster.scheduler.commands.retries import with_pull
+
     if (args.artifact or args.push) and not args.replace:
         _refuse_existing(name, context)
     fields = declared(name, args, context)  # this may read a secret from the input
@@ -143,7 +154,7 @@ def _agent_name(args: argparse.Namespace) -> str:
 def _refuse_late_options(args: argparse.Namespace, context: Context) -> None:
     """Errors: Misused if the command has an option of ours, unless `--` comes before it."""
     old_keys = [option.old_key for option in RUN_OPTIONS if option.old_key]
-    passed = ["pull", *(option.key for option in RUN_OPTIONS if option.is_passed_late)]
+    passed = ["pull", "watch", *(option.key for option in RUN_OPTIONS if option.is_passed_late)]
     ours = {f"--{name}" for name in (*values_of(args), *old_keys) if name != "command"}
     argv = [word.partition("=")[0] for word in args.command]
     for late in (word for word in argv if word in ours or word == "--"):
@@ -215,6 +226,7 @@ def _declare(args: argparse.Namespace, context: Context, fields: dict[str, Any])
     except Conflict as error:
         error.hint = REPLACE_HINT.format(name=name)
         raise
+    args.replace = True  # with --watch, later versions replace this one
     for queue, declaration in queues.items():
         stored = retries.put(context, replace=True, **declaration)
         if not args.detach:
