@@ -140,6 +140,18 @@ def test_a_consumer_works_a_queue(hosts: list[Api]) -> None:
     assert first("POST /v1/queues/counter/take").status == 400
 
 
+def test_a_consumer_takes_a_job_of_a_megabyte(api: Api) -> None:
+    document = "ä" * 2**19
+    with api.node.client() as client:
+        id_ = client.queue("mails").put(document, kind="large")
+    (job,) = api.ok("POST /v1/queues/mails/take", {"kinds": ["large"]})["jobs"]
+    assert job["data"] == document
+    api.ok(f"POST /v1/queues/mails/jobs/{id_}/done", {"receipt": job["receipt"]})
+    api.ok("POST /v1/queues/mails/jobs", {"data": "x" * 1_040_000, "kind": "large"})
+    with api.node.client() as client, next(client.queue("mails").work("large")) as taken:
+        assert taken.data == "x" * 1_040_000
+
+
 def test_a_consumer_that_has_left_gets_no_job(api: Api) -> None:
     with api.connect("POST /v1/queues/mails/take", {"kinds": ["late"], "wait_s": 60}):
         time.sleep(0.3)  # nothing shows that a call waits, or has been cancelled

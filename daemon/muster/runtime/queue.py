@@ -37,7 +37,14 @@ from muster.runtime.directives import AnswerLater, Asked, Fail, Reply
 from muster.runtime.mailbox import is_refused
 from muster_protocol.agents.entries import ENTRIES_BYTES_MAX, SaveBegins
 from muster_protocol.agents.jobs import EndedJob, JobRow, NewJob, QueueView, TakenJob
-from muster_protocol.agents.queue import ENDED_MAX, TEXT_MAX, JobQueue, QueuePolicy
+from muster_protocol.agents.queue import (
+    ENDED_MAX,
+    JOB_BYTES_MAX,
+    TEXT_MAX,
+    JobQueue,
+    LargeJob,
+    QueuePolicy,
+)
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.effects import Effect, Notify
 from muster_protocol.errors import Refused, RemoteError, UsageError
@@ -59,6 +66,8 @@ Group = str | tuple[str, ...]
 
 MISSPELT: Final = {"retries": "tries", "lease": "lease_s", "time_limit": "time_limit_s"}
 """Attributes that look like settings, and the settings' names."""
+
+NEEDS_OWN_CALL: Final = f"a job of more than {JOB_BYTES_MAX} bytes needs a call of its own"
 
 PUTS: Final = ("put", "put_each")
 
@@ -154,6 +163,8 @@ class Queue(Agent):
         """The same calls by what they wait for."""
         self._deadlines: list[tuple[float, int]] = []
         """A heap of their deadlines, also of calls that have their reply."""
+        self._held_replies: dict[LargeJob, Reply] = {}
+        """The reply of each call whose large job is not added yet."""
         self._wake_at: float | None = None
         self._clock_offset = 0.0
         """The queue's own clock minus that of the events."""
@@ -185,7 +196,7 @@ class Queue(Agent):
     ) -> str:
         """Add a job, and return its id.
 
-        - `data`: the payload, up to 60 KiB.
+        - `data`: the payload, up to 1 MiB.
         - `kind`: a label by which consumers can select jobs.
         - `in_s`: seconds before the job is due.
         - `id`: your own id. While the queue knows a job with this id, the call changes nothing.
@@ -206,7 +217,23 @@ class Queue(Agent):
         trace = {"trace_id": self.current.trace_id, "context": CONTEXT.get()}
         stored = trace if self.own_entries.stores_traces else {}
         self._jobs.put(id, self._newest, encode(data), kind=kind, due=due, **stored)
+        if len(self._jobs.arriving) > len(self._held_replies):
+            self._accept_large()
         return id
+
+    def _accept_large(self) -> None:
+        """A large job takes several saves, so a caller must wait who repeats the action after a
+        failover. Errors: UsageError if there is none, or if that would repeat other jobs."""
+        arriving = self._jobs.arriving
+        if self._entries.saves_in_bulk is None:  # nobody saves the entries, so all parts fit
+            while not self._jobs.write_part():
+                pass
+            arriving.pop()
+            return
+        is_alone = len(arriving) == len(self._held_replies) + 1
+        if self.current.request is None or not is_alone or self._entries.event_changes[0]:
+            del arriving[len(self._held_replies) :]
+            raise UsageError(NEEDS_OWN_CALL)
 
     @action
     def put_all(self, data: list[Any], kind: str = "", in_s: float = 0.0) -> list[str]:
@@ -218,9 +245,12 @@ class Queue(Agent):
         ids: list[str] = []
         for item in data:
             is_full = any(used >= limit for used, limit in self._jobs.usage.values())
-            if ids and (is_full or not self._jobs.has_capacity):
+            is_large = _is_large(item)
+            if ids and (is_full or is_large or not self._jobs.has_capacity):
                 break
             ids.append(self.put(item, kind, in_s))
+            if is_large:
+                break
         return ids
 
     @action
@@ -231,7 +261,7 @@ class Queue(Agent):
             raise UsageError("this queue has a `put` of its own, which takes one job at a time")
         ids = [""] * len(jobs)
         for number, job in enumerate(jobs):
-            if self._jobs.has_capacity:
+            if self._jobs.has_capacity and not _is_large(job.data):
                 with contextlib.suppress(Refused, UsageError):
                     ids[number] = self.put(job.data, job.kind, job.in_s, job.id)
         return ids
@@ -362,17 +392,47 @@ class Queue(Agent):
 
     def handle(self, event: Any, *, now: float) -> tuple[Effect, ...]:
         self._jobs.refresh_index(now + self._clock_offset)
-        effects = () if isinstance(event, SaveBegins) else super().handle(event, now=now)
+        try:
+            effects = () if isinstance(event, SaveBegins) else super().handle(event, now=now)
+            if len(self._jobs.arriving) > len(self._held_replies):
+                effects = self._hold_reply(event, effects)
+        finally:
+            del self._jobs.arriving[len(self._held_replies) :]  # its action has failed
         if is_refused(effects, event.request if isinstance(event, Asked) else None):
             return effects  # all that this event changes is rolled back
         changed, _ = self._entries.event_changes
         self._entries.deferred = self._entries.deferred + changed if self._may_batch(event) else 0
         if not self._entries.deferred:
             effects += self._serve(now)
+        if self._held_replies and self._jobs.has_capacity:
+            effects += self._write_part()
+            self._wake_at = now
         if self._entries.event_changes[0]:
             self.state.at = now + self._clock_offset
             self.state.wall = self._wall(now)
         return effects
+
+    def _hold_reply(self, event: Any, effects: tuple[Effect, ...]) -> tuple[Effect, ...]:
+        """Take the reply out of the effects of an action that has put a large job."""
+        request = event.request if isinstance(event, Asked) else None
+        if is_refused(effects, request):
+            return effects
+        for effect in effects:
+            if isinstance(effect, Reply) and effect.request == request:
+                self._held_replies[self._jobs.arriving[-1]] = effect
+                return tuple(other for other in effects if other is not effect)
+        raise UsageError(NEEDS_OWN_CALL)
+
+    def _write_part(self) -> tuple[Effect, ...]:
+        """Go on with the first large job. Returns the reply to its caller, if that is due."""
+        reply: Reply | Fail = self._held_replies[self._jobs.arriving[0]]
+        try:
+            if not self._jobs.write_part():
+                return ()
+        except Refused as error:
+            reply = Fail(reply.request, error)
+        del self._held_replies[self._jobs.arriving.pop(0)]
+        return (reply,)
 
     def _may_batch(self, event: Any) -> bool:
         """Whether the jobs of this put are handed out only when their save begins. They could not
@@ -503,6 +563,10 @@ class Queue(Agent):
 
     def _wall(self, now: float) -> float:
         return now if self.surroundings is None else self.surroundings.clock.wall()
+
+
+def _is_large(data: Any) -> bool:
+    return len(encode(data)) > JOB_BYTES_MAX
 
 
 def _check_delay(name: str, seconds: float) -> None:

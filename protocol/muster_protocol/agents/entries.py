@@ -109,6 +109,8 @@ class Entries(MutableMapping[str, bytes]):
         self.saves_in_bulk: Callable[[], bool] | None = None
         """Tells whether the cluster has bulk saves. None if nobody saves these entries, as in a
         test of a single agent: then no limits apply."""
+        self.stores_large_jobs: Callable[[], bool] = lambda: True
+        """Tells whether all hosts know the entries of `job_parts`."""
         self.size = 0
         """Bytes of all keys and values."""
         self._has_marker = False

@@ -41,7 +41,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from muster_protocol.agents import trace_context, traces
+from muster_protocol.agents import job_parts, trace_context, traces
 from muster_protocol.agents.entries import CHANGES_BYTES_MAX, CHANGES_MAX, Entries
 from muster_protocol.agents.jobs import (
     ERROR_BYTES_MAX,
@@ -51,12 +51,13 @@ from muster_protocol.agents.jobs import (
     QueueView,
     TakenJob,
 )
+from muster_protocol.base import features
 from muster_protocol.base.wire.framing import Decoder, encode
 from muster_protocol.errors import Refused, RemoteError, UsageError
 
 JOB_BYTES_MAX: Final = CHANGES_BYTES_MAX // 2 - 4 * 1024
-"""The data of a job, and its result. An event may change two of the largest, each with up to 4 KiB
-of other fields."""
+"""The result of a job, and the data in its own entry; `job_parts` holds more. An event may change
+two of the largest, each with up to 4 KiB of other fields."""
 
 TEXT_MAX: Final = 500
 """Characters of an error, and of the name of a consumer. Some errors quote all of a large value."""
@@ -158,6 +159,15 @@ def is_unfinished(entry: bytes) -> bool:
         return False  # the agent is no queue
 
 
+class LargeJob(msgspec.Struct, eq=False):
+    """A job that is added once all its `parts` are written."""
+
+    id: str
+    job: _Job
+    parts: list[bytes]
+    written: int = 0
+
+
 _SortKey = tuple[float, int, str]
 """A job in the order of its kind: when it is due, its number, its id."""
 
@@ -171,6 +181,8 @@ class JobQueue:
         self._rollbacks = -1
         self._leases: OrderedDict[str, float] = OrderedDict()
         """When each lease ends. The first one comes first."""
+        self.arriving: list[LargeJob] = []
+        """The large jobs that are not added yet, in order."""
 
     @property
     def is_stale(self) -> bool:
@@ -194,7 +206,18 @@ class JobQueue:
         self._done: OrderedDict[str, tuple[float, int]] = OrderedDict()
         """When each job ended, and its size. The oldest comes first."""
         self._done_bytes = 0
-        jobs = [(id_, _JOBS.decode(value)) for id_, value in self._entries.items()]
+        self._parts = 0
+        """The number of entries that are no jobs."""
+        self._orphans: dict[str, None] = {}
+        """The ids that have parts, but no job."""
+        jobs = []
+        for key, value in self._entries.items():
+            if owner := job_parts.job_of_part(key):
+                self._parts += 1
+                if owner not in self._entries:
+                    self._orphans[owner] = None
+            else:
+                jobs.append((key, _JOBS.decode(value)))
         for id_, job in sorted(jobs, key=lambda pair: pair[1].at):
             self._index(id_, job, now)
         self._leases.update({id_: leases[id_] for id_ in self._leases if id_ in leases})
@@ -213,11 +236,14 @@ class JobQueue:
         trace_id: str = "",
         context: str = "",
     ) -> None:
-        """Add a job, unless its id is known. Errors: UsageError; Refused "full"."""
+        """Add a job, unless its id is known. A large one joins `arriving` instead.
+
+        Errors: UsageError; Refused "full".
+        """
         if id_ in self._entries:
             return
         if len(data) > JOB_BYTES_MAX:
-            raise UsageError(f"the data of a job has {len(data)} bytes, and {JOB_BYTES_MAX} fit")
+            self._check_large(len(data))
         if kind not in self._waiting and len(self._waiting) >= KINDS_MAX:
             raise UsageError(f"{kind!r} is a new kind of job, and a queue has {KINDS_MAX} at most")
         for name, (used, limit) in self.usage.items():
@@ -226,8 +252,47 @@ class JobQueue:
         job = _Job(
             number, WAITING, due, msgspec.Raw(data), kind, trace_id=trace_id, context=context
         )
+        if len(data) > JOB_BYTES_MAX:
+            summary = msgspec.Raw(encode(f"({len(data)} bytes)"))
+            self.arriving.append(LargeJob(id_, replace(job, data=summary), job_parts.split(data)))
+            return
+        if id_ in self._orphans:
+            self._delete_parts(id_)
         self._write(id_, None, job, due)
         self._evict_results(-inf)
+
+    def _check_large(self, size: int) -> None:
+        """Errors: UsageError if no job can have so much data."""
+        has = f"the data of a job has {size} bytes"
+        if size > job_parts.DATA_BYTES_MAX:
+            raise UsageError(f"{has}, and {job_parts.DATA_BYTES_MAX} fit")
+        if not self._entries.stores_large_jobs():
+            needed = f"cluster version {features.LARGE_JOBS.cluster_version} (muster upgrade)"
+            raise UsageError(f"{has}, and {JOB_BYTES_MAX} fit: more needs {needed}")
+
+    def write_part(self) -> bool:
+        """Write the next part of the first job in `arriving`, and the job with the last one. True
+        if it is added. Errors: Refused "not-saved" if earlier parts were rolled back."""
+        large = self.arriving[0]
+        if large.id in self._entries:
+            return True
+        if self._done and self._entries.size > self._rules.bytes_max:
+            self._evict_results(-inf)
+            return False
+        if not large.written:
+            self._delete_parts(large.id)
+        written = [self._entries[key] for key in job_parts.part_keys(self._entries, large.id)]
+        if written != large.parts[: large.written]:
+            raise Refused("not-saved", "the data of the job was not saved: the store may be full")
+        self._entries[job_parts.part_key(large.id, large.written)] = large.parts[large.written]
+        self._parts += 1
+        self._orphans[large.id] = None
+        large.written += 1
+        if large.written < len(large.parts):
+            return False
+        del self._orphans[large.id]
+        self._write(large.id, None, large.job, large.job.at)
+        return True
 
     def take(
         self, kinds: Sequence[str], count: int, *, consumer: str, call: str, now: float
@@ -235,7 +300,8 @@ class JobQueue:
         """Begin the next jobs. The same `call` gets the same jobs again, unless it is ""."""
         taken = self._taken_by(call)
         while self.has_capacity and not (taken and len(taken) >= count):
-            if (id_ := self._next(kinds, now)) is None:
+            has_large = taken and self._is_large(taken[-1].id)  # one is enough for a reply
+            if has_large or (id_ := self._next(kinds, now)) is None:
                 break
             taken.append(self._begin(id_, self._job(id_), consumer, call, now))
         return taken
@@ -344,11 +410,15 @@ class JobQueue:
             else:  # it waits, and its entry need not change
                 self._unindex(id_, job)
                 self._index_waiting(id_, job)
+        while self._orphans and not self.arriving and self.has_capacity:
+            self._delete_parts(next(iter(self._orphans)))
         self._evict_results(now - EVICTION_DELAY_S)
 
     @property
     def deadline(self) -> float:
-        """When `tick` has something to do; `inf` if never."""
+        """When `tick` or `write_part` has something to do; `inf` if never."""
+        if self.arriving or self._orphans:
+            return 0.0
         lease = next(iter(self._leases.values()), inf)
         old, _ = next(iter(self._done.values()), (inf, 0))
         limit = self.running_since + self._rules.time_limit_s
@@ -391,7 +461,9 @@ class JobQueue:
         entries = self._entries
         rules = self._rules
         size = entries.size - self._done_bytes
-        jobs = len(entries) - len(self._done)
+        for large in self.arriving:
+            size += sum(map(len, large.parts[large.written :]))
+        jobs = len(entries) - len(self._done) - self._parts + len(self.arriving)
         return {"jobs": (jobs, rules.jobs_max), "bytes": (size, rules.bytes_max)}
 
     def row(self, id_: str, now: float, ahead_s: float) -> JobRow | None:
@@ -464,11 +536,20 @@ class JobQueue:
     def _job(self, id_: str) -> _Job:
         return _JOBS.decode(self._entries[id_])
 
+    def _is_large(self, id_: str) -> bool:
+        return self._parts > 0 and job_parts.part_key(id_, 0) in self._entries
+
+    def _delete_parts(self, id_: str) -> None:
+        self._orphans.pop(id_, None)
+        for key in job_parts.part_keys(self._entries, id_):
+            del self._entries[key]
+            self._parts -= 1
+
     def _taken(self, id_: str, job: _Job) -> TakenJob:
         return TakenJob(
             id_,
             job.tries,
-            job.data,
+            msgspec.Raw(job_parts.joined(self._entries, id_)) if self._is_large(id_) else job.data,
             job.kind,
             self._rules.lease_s,
             job.token,
@@ -495,7 +576,11 @@ class JobQueue:
         for _, _, id_ in islice(merge(*self._waiting_of(kinds)), min(count, CHANGES_MAX - changes)):
             job = self._job(id_)
             size += len(self._entries[id_]) + _ATTEMPT_BYTES_MAX
-            if job.tries or size > CHANGES_BYTES_MAX - 2 * _ATTEMPT_BYTES_MAX:
+            if (
+                job.tries
+                or self._is_large(id_)
+                or size > CHANGES_BYTES_MAX - 2 * _ATTEMPT_BYTES_MAX
+            ):
                 break
             batch.append((id_, job))
         return batch
@@ -554,6 +639,8 @@ class JobQueue:
         """Add a job, change it, or delete it."""
         if before is not None:
             self._unindex(id_, before)
+        if self._parts and (job is None or job.phase == DONE):
+            self._delete_parts(id_)
         if job is None:
             del self._entries[id_]
         else:
@@ -600,7 +687,7 @@ class JobQueue:
         entries = self._entries
         while count and self._done and entries.event_changes[0] < CHANGES_MAX:
             id_, (at, _) = next(iter(self._done.items()))
-            is_full = len(entries) > rules.jobs_max or entries.size > rules.bytes_max
+            is_full = len(entries) - self._parts > rules.jobs_max or entries.size > rules.bytes_max
             if at + rules.results_s > now and not is_full:
                 break
             self._write(id_, self._job(id_), None, now)

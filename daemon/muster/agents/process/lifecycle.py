@@ -136,6 +136,7 @@ class Ports(msgspec.Struct):
     slots: SlotTable = msgspec.field(default_factory=SlotTable)
     inference_slots: InferenceSlots = msgspec.field(default_factory=InferenceSlots)
     saves_in_bulk: bool = False
+    stores_large_jobs: bool = False
     simulated_pool: Callable[[str], Any] | None = None
     """In `muster.testing`: returns the executor of a pool."""
 
@@ -315,6 +316,7 @@ class AgentRun:
         agent.own_entries.encoded.loaded(is_new=opened.value is None)
         ports = self._ports
         agent.own_entries.encoded.saves_in_bulk = lambda: ports.saves_in_bulk
+        agent.own_entries.encoded.stores_large_jobs = lambda: ports.stores_large_jobs
         gate = self._make_gate(saved, opened)
         mailbox = DurableMailbox(
             agent, gate, saved.timers, blank=blank, wall=wall, large=self._ports.large

@@ -100,7 +100,7 @@ class AsyncQueue:
     ) -> str:
         """Add a job, and return its id once it is saved on a majority of the voters.
 
-        - `data`: the payload: numbers, strings, lists and dicts, up to 60 KiB. A `date`, a
+        - `data`: the payload: numbers, strings, lists and dicts, up to 1 MiB. A `date`, a
           `Decimal`, a `UUID` and a `datetime` without a zone arrive as strings.
         - `kind`: a label by which consumers can select jobs.
         - `in_s`: seconds before the job is due, or a `timedelta`.

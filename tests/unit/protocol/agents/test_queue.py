@@ -12,6 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from muster_protocol.agents.entries import Entries
+from muster_protocol.agents.job_parts import DATA_BYTES_MAX
 from muster_protocol.agents.jobs import EndedJob
 from muster_protocol.agents.queue import JOB_BYTES_MAX, KINDS_MAX, JobQueue, QueuePolicy
 from muster_protocol.base.wire.framing import encode
@@ -239,8 +240,8 @@ def test_old_results_make_space_for_jobs():
 
 def test_a_queue_refuses_what_is_too_large():
     queue, entries = _queue(bytes_max=2 << 20)
-    with pytest.raises(UsageError, match=f"and {JOB_BYTES_MAX} fit"):
-        queue.put("1", 1, b"1" * (JOB_BYTES_MAX + 1), kind="", due=0.0)
+    with pytest.raises(UsageError, match=f"and {DATA_BYTES_MAX} fit"):
+        queue.put("1", 1, b"1" * (DATA_BYTES_MAX + 1), kind="", due=0.0)
     data = encode(b"1" * (JOB_BYTES_MAX - 5))
     for number in range(math.ceil((2 << 20) / JOB_BYTES_MAX)):
         queue.put(str(number), number, data, kind="", due=0.0)

@@ -20,11 +20,15 @@ from muster.api.http.declarations import (
 from muster.api.http.errors import ApiError
 from muster.api.http.streams import Duration
 from muster.client import _spans
+from muster.client._steps import Outcome
 from muster.client.agents import AsyncAgentOf, answer
+from muster.client.large_calls import ChunkedCall
 from muster_protocol.agents.arrays import readable
+from muster_protocol.agents.chunks import is_large_reply
 from muster_protocol.agents.link import CALL_S
 from muster_protocol.agents.streams import YIELDS
 from muster_protocol.agents.trace_context import w3c_id
+from muster_protocol.base.wire.framing import encode
 from muster_protocol.control.bases import Result
 from muster_protocol.control.programs import StateResult
 from muster_protocol.programs.agent_names import KEY_BYTES_MAX, with_key
@@ -92,15 +96,21 @@ class Reply(Result, frozen=True, kw_only=True):
 
 
 async def call(
-    request: Incoming[Any, Any], agent: str, action: str, params: dict[str, Any], within_s: float
+    request: Incoming[Any, Any],
+    agent: str,
+    action: str,
+    params: dict[str, Any],
+    within_s: float,
+    *,
+    takes_chunks: bool = False,
 ) -> Any:
-    """Call an agent, once for each `Idempotency-Key`, and return its reply. Errors: those of
-    `AgentOf.call`; ApiError."""
+    """Call an agent, once for each `Idempotency-Key`, and return its reply. `takes_chunks`: that
+    may exceed one frame. Errors: those of `AgentOf.call`; ApiError."""
     client = request.client
     session = request.idempotent_id(agent, action, params)
     fields: dict[str, Any] = {"name": agent, "action": action, "params": params}
     with _spans.of_call(agent, action) as span:
-        fields.update(within_s=within_s, trace_context=span.context)
+        fields.update(within_s=within_s, trace_context=span.context, takes_chunks=takes_chunks)
         if session is not None:
             await _check_single(client, agent)
             fields.update(session=session, request=1)
@@ -108,6 +118,8 @@ async def call(
         if result.refusal and result.value == YIELDS:
             raise ApiError("usage", result.why, f"POST /v1/streams/{agent}/{action}")
         request.reply_headers[TRACE_ID] = result.trace_id
+        if takes_chunks and is_large_reply(result.refusal, result.value):
+            result = await _SmallItems(client, agent, within_s).download(action, params, result)
         return answer(result)
 
 
@@ -141,6 +153,12 @@ class _SmallItems(AsyncAgentOf):
     """The agent refuses large items. As JSON, they could exhaust the memory of this process."""
 
     _takes_blobs = False
+
+    async def download(self, action: str, params: dict[str, Any], outcome: Outcome) -> Outcome:
+        """Fetch the chunks of the reply that `outcome` announces."""
+        chunked = ChunkedCall(self._name, action, encode(params))
+        chunked.known_outcome = outcome
+        return await chunked.run_async(self._sender(None))
 
 
 async def stream_agent(

@@ -140,7 +140,9 @@ async def _ask(
 ) -> T:
     """Call the request's queue. `kind`: the type of the reply. `wait_s`: how long it may wait."""
     name = request.params.name
-    value = await call(request, name, action, params, CALL_S + wait_s)
+    value = await call(
+        request, name, action, params, CALL_S + wait_s, takes_chunks=action == "take"
+    )
     try:
         return msgspec.convert(value, kind)
     except msgspec.ValidationError as error:
