@@ -67,6 +67,15 @@ class Endpoint(NamedTuple):
         return Endpoint(self.program, self.address, self.port)
 
 
+class _RouteList:
+    """The endpoints of a list that many fronts get."""
+
+    def __init__(self, views: tuple[RouteView, ...]) -> None:
+        self.views = views
+        self.endpoints = [Endpoint(v.program, v.address, v.port, n) for v in views for n in v.nodes]
+        self.as_stored = frozenset(each.as_stored for each in self.endpoints)
+
+
 class _Holder:
     """The endpoints to which one holder may still send clients."""
 
@@ -125,20 +134,22 @@ class ListHolders:
         self._recorded: frozenset[Endpoint] = frozenset()
         self._retiring: frozenset[Endpoint] = frozenset()
         """The newest decision takes these out of the store."""
+        self._list = _RouteList(())
 
     # --- lists ------------------------------------------------------------------------------
 
     def stamp_routes(
-        self, receipt: Receipt, views: Iterable[RouteView], stored: StoredPrograms, now: float
+        self, receipt: Receipt, views: tuple[RouteView, ...], stored: StoredPrograms, now: float
     ) -> Stamp | None:
         """Record a list that leaves for an ingress. None if that list has to expire."""
         self._read(stored, now)
         front = self._fronts.get(receipt.holder) if isinstance(receipt.holder, int) else None
         if front is None:
             return None
-        endpoints = [Endpoint(v.program, v.address, v.port, n) for v in views for n in v.nodes]
-        stamp = self._stamp(front, receipt, endpoints, now)
-        is_recorded = {each.as_stored for each in endpoints} <= self._recorded - self._retiring
+        if views is not self._list.views:
+            self._list = _RouteList(views)
+        stamp = self._stamp(front, receipt, self._list.endpoints, now)
+        is_recorded = self._list.as_stored <= self._recorded - self._retiring
         is_heard = front.session in self._sessions.workers or receipt.acknowledged is not None
         return stamp if is_recorded and is_heard and not self._is_old(front) else None
 

@@ -6,6 +6,7 @@ A question decides nothing. It may only ask the hosts for a check, an image or a
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -45,8 +46,19 @@ from muster_protocol.scheduler.survey import Survey
 from muster_protocol.scheduler.trials import Trials
 from muster_protocol.types import NodeId
 
+SHARED_LIST_S: Final = 0.1
+"""Each front asks four times a second. They share a list for so long, unless a decision or a
+record changes."""
 
-class Overviews(msgspec.Struct, frozen=True):
+
+class _SharedList(NamedTuple):
+    until: float
+    outcome: Outcome
+    records: object
+    overview: Overview
+
+
+class Overviews(msgspec.Struct):
     """Writes the overviews of one leader."""
 
     survey: Survey
@@ -56,6 +68,7 @@ class Overviews(msgspec.Struct, frozen=True):
     replicas: Replicas
     trials: Trials
     rebalancing: Rebalancing
+    _shared: _SharedList | None = None
 
     def answer(
         self,
@@ -159,12 +172,20 @@ class Overviews(msgspec.Struct, frozen=True):
     def _for_ingress(
         self, receipt: Receipt | None, stored: StoredPrograms, outcome: Outcome, now: float
     ) -> Overview:
-        views = self._routes(stored, outcome)
+        records = stored.programs, stored.allocations, stored.rollouts, stored.sessions
+        last = self._shared
+        if not (last and now < last.until and last.outcome is outcome and last.records == records):
+            last = _SharedList(now + SHARED_LIST_S, outcome, records, self._list(stored, outcome))
+            self._shared = last
+        views = last.overview.routes
+        stamp = self.lists.stamp_routes(receipt, views, stored, now) if receipt else None
+        return msgspec.structs.replace(last.overview, stamp=stamp)
+
+    def _list(self, stored: StoredPrograms, outcome: Outcome) -> Overview:
         return Overview(
             is_leader=True,
-            routes=views,
+            routes=self._routes(stored, outcome),
             leased=tuple(NodeId(entry.record.node) for entry in stored.sessions.values()),
-            stamp=self.lists.stamp_routes(receipt, views, stored, now) if receipt else None,
             proxies=proxies_of(stored),
             are_fronts_up=bool(serving_fronts(stored, self.survey.sessions)),
         )

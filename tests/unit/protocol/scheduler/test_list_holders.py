@@ -142,3 +142,14 @@ def test_a_site_does_not_move_to_where_a_silent_ingress_would_not_find_it(has_ad
     assert (cluster.hosts[1].node in cluster.ask(routes=True).routes[0].nodes) != has_address
     cluster.run(30.0, lambda: started(cluster))
     assert started(cluster) == ["a"]
+
+
+def test_requests_at_one_time_share_a_list_until_a_record_changes():
+    cluster = serving(ingress=INGRESS, a=site("a"))
+    receipt = Receipt(cluster.fronts[0].epoch)
+    first, second = (cluster.ask(routes=True, receipt=receipt) for _ in range(2))
+    assert first.routes is second.routes
+    assert first.stamp < second.stamp
+    cluster.remove("a")
+    cluster.leader.stored = cluster.stored()
+    assert not cluster.ask(routes=True, receipt=receipt).routes
