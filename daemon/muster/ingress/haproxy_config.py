@@ -49,6 +49,10 @@ HEADER_BYTES_MAX: Final = 64 * 1024
 HEADERS_MAX: Final = 256
 """Each open request takes two buffers of this size. Browsers send far less."""
 
+BUFFERED_BODY_BYTES_MAX: Final = 60_000
+"""Such a body leaves together with its headers. If a backend answered before it had arrived, Caddy
+or a reset by the backend's kernel could cut the response short."""
+
 LOG_FORMAT: Final = "slot=%[var(txn.slot)] status=%ST state=%ts"
 
 CHALLENGE_PATH: Final = "/.well-known/acme-challenge/"
@@ -85,14 +89,10 @@ frontend names from common
     bind fd@{ask}
     http-request set-var(txn.bank) str(bank),{find}
     http-request set-var(txn.name) url_param(domain),lower
-    http-request set-var(txn.key) var(txn.bank),concat(thumbprint),{find}
     acl is_health path {health_path}
-    acl is_challenge path_reg ^{challenges}[A-Za-z0-9_-]+$
-    acl has_key var(txn.key) -m found
     http-request return status 503 if is_health {{ var(txn.bank),concat(drains),{find} -m found }}
     http-request return status 200 if is_health
-    http-request set-var(txn.reply) path,field(4,/),concat(.,txn.key)
-    http-request return content-type text/plain lf-string %[var(txn.reply)] if is_challenge has_key
+{challenge}
     acl is_known var(txn.bank),concat(name:,txn.name,/),{find} -m found
     http-request return status 200 if {{ path / }} is_known
     http-request return status 404
@@ -106,7 +106,9 @@ frontend traffic from common
     # Caddy has checked the request, but leaves UTF-8 in its query.
     option accept-invalid-http-request
     stick-table type string len 36 size 100k expire 10m store http_req_cnt
+    http-request wait-for-body time 5m if {{ req.hdr_val(content-length) 1:{body_bytes} }}
     http-request set-var(txn.bank) str(bank),{find}
+{challenge}
     http-request set-var(txn.host) req.fhdr(host),field(1,:),rtrim(.),lower
     http-request set-var(req.path) path
     http-request set-var(req.key) var(txn.host),concat(,req.path,/)
@@ -126,12 +128,22 @@ frontend traffic from common
     http-request track-sc0 req.fhdr({request_id})
     http-request return status 502 if {{ sc_http_req_cnt(0) gt 2 }}
     http-request del-header {request_id}
-    http-after-response set-header {close} 1 if {{ var(txn.bank),concat(drains),{find} -m found }}
+    acl drains var(txn.bank),concat(drains),{find} -m found
+    http-after-response set-header {close} 1 if drains !{{ status 101 }}
     # In a tunnel for h2c, the client could write any header and any path.
     http-request del-header upgrade if {{ req.hdr(upgrade) -i h2c }}
     use_backend reads%[var(txn.slot)] if is_read !has_body {{ sc_http_req_cnt(0) eq 1 }}
     use_backend writes%[var(txn.slot)]
 """
+
+CHALLENGE: Final = """
+    http-request set-var(txn.key) var(txn.bank),concat(thumbprint),{find} if {{ path_beg {path} }}
+    acl has_key var(txn.key) -m found
+    acl is_challenge path_reg ^{path}[A-Za-z0-9_-]+$
+    http-request set-var(txn.reply) path,field(4,/),concat(.,txn.key) if has_key
+    http-request return content-type text/plain lf-string %[var(txn.reply)] if has_key is_challenge
+"""
+"""A front answers HTTP-01 on both ports, because a CDN may redirect the CA to HTTPS."""
 
 CLIENT: Final = """
     # Caddy is the first proxy: it has appended its peer to X-Forwarded-For.
@@ -154,10 +166,10 @@ CLIENT: Final = """
 HOP: Final = """
     http-request set-var(req.hops) int({back}) if is_proxy
     http-request set-var(req.peer) str(open) if is_proxy
-    acl has{back} "req.fhdr(x-forwarded-for),word(-{back},', '),ipmask(32,128)" -m found
+    acl has{back} "req.fhdr(x-forwarded-for),word(-{back},', '),word(1,'[]'),ipmask(32,128)" -m found
     http-request set-var(req.peer) str(unknown) if is_open !has{back}
     http-request set-var(req.text) "req.fhdr(x-forwarded-for),word(-{back},', ')" if is_open
-    http-request set-var(req.client) var(req.text),ipmask(32,128) if is_open
+    http-request set-var(req.client) "var(req.text),word(1,'[]'),ipmask(32,128)" if is_open
     http-request set-var(req.hex) var(req.client),hex if is_open
     http-request set-var(req.bits) var(req.hex),length,concat(:,req.hex) if is_open
     http-request set-var(req.peer) var(txn.bank),concat(peer:,req.bits),{find} if is_open
@@ -227,13 +239,14 @@ def configuration(
         client=CLIENT.format(find=FIND, hops=hops),
         guards=GUARDS.format(find=FIND, plain=PLAIN),
         close=CLOSE_HEADER,
-        challenges=CHALLENGE_PATH,
+        challenge=CHALLENGE.format(find=FIND, path=CHALLENGE_PATH),
         request_id=REQUEST_ID,
         ask=ask_descriptor,
         log=log_descriptor,
         log_format=LOG_FORMAT,
         header_bytes=HEADER_BYTES_MAX,
         headers=HEADERS_MAX,
+        body_bytes=BUFFERED_BODY_BYTES_MAX,
         health_path=HEALTH_PATH,
         connect_s=CONNECT_TIMEOUT_S,
         retries=math.ceil(wait_s),

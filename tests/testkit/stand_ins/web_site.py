@@ -2,7 +2,7 @@
 
 On the host nN, it listens on NETWORK.N. It writes each POST into the ledger, and finishes its
 requests after SIGTERM. `/drop` closes the connection without a response, and `/echo` upgrades it.
-`/invalid` answers with a space in a header's name.
+`/invalid` answers with a space in a header's name. `/noted` enters the ledger, whatever its body.
 """
 
 import hashlib
@@ -27,6 +27,9 @@ class Handler(BaseHTTPRequestHandler):
         if self.path == "/invalid":
             self.wfile.write(b"HTTP/1.1 204 OK\r\nCache-Control : no-cache\r\n\r\n")
             return
+        if self.path == "/noted":
+            with open(LEDGER, "a") as ledger:
+                ledger.write(f"{NAME} {self.path}\n")
         if self.path != "/echo":
             self.reply(headers=dict(self.headers), path=self.path)
             return
