@@ -4,6 +4,7 @@ has the challenges, renewals and the floating address."""
 import contextlib
 import http.client
 import shutil
+import socket
 
 import pytest
 
@@ -52,10 +53,20 @@ def test_an_ingress_converts_with_its_certificates_and_back(make_cluster, tmp_pa
         sites.trust_ingress()
         sites.run("shop", 18000, "--route", "shop.lan:18000")
         before = serials()
+        single = tmp_path / "single.toml"
+        single.write_text(sites.muster("export", "ingress"))
         assert "--replace" in sites.enable(*options, *EVERYWHERE, code=8)
+        with socket.create_server((sites.cluster.host(1), HTTP_PORT)):
+            assert "as it was" in sites.enable(*options, *EVERYWHERE, "--replace", code=1)
+        assert serials() == before
         sites.enable(*options, *EVERYWHERE, "--replace")
         assert at_each(sites, serials) == [before] * 2
         assert log.read_text().count("Added order") == 1
+        with contextlib.closing(http.client.HTTPConnection("shop.test")) as connection:
+            connection.sock = sites.connect("shop.test")  # a CDN has redirected the CA
+            connection.request("GET", "/.well-known/acme-challenge/token")
+            assert connection.getresponse().read().startswith(b"token.")
+        assert "drops --everywhere" in sites.muster("apply", single, "--yes", code=2)
         file = tmp_path / "ingress.toml"
         file.write_text(sites.muster("export", "ingress"))
         sites.muster("apply", file)  # with any change, it would need --yes
@@ -79,12 +90,14 @@ def test_an_ingress_converts_with_its_certificates_and_back(make_cluster, tmp_pa
         sites.enable(*options, "--replace")
         assert serials() == before
         assert "ingress-front" not in sites.muster("ps")
+        refusal = sites.muster("rollback", "ingress", "--to", 3, "--yes", code=2)
+        assert "adds --everywhere" in refusal
 
 
 def test_a_front_without_a_daemon_leaves_and_the_last_ones_serve_without_a_leader(make_cluster):
     sites = Sites(make_cluster())
     cluster = sites.cluster
-    sites.enable("--internal", "*", *EVERYWHERE)
+    sites.enable("--internal", "*", *EVERYWHERE[:3], "--drain", "5s")
     sites.trust_ingress()
     sites.run("shop", 18000, "--prefer", "n2")
     assert len(set(at_each(sites, lambda: sites.serial("shop.test")))) == 1
@@ -92,6 +105,7 @@ def test_a_front_without_a_daemon_leaves_and_the_last_ones_serve_without_a_leade
     sites.address = cluster.host(1)
     with sites.posting("shop.test") as answers:
         cluster.nodes[2].kill()
+        wait_for(lambda: health(cluster.host(3)) == 503, TIMEOUT_S, "the front does not drain")
         wait_for(lambda: health(cluster.host(3)) is None, TIMEOUT_S, "the front stays")
         sites.muster("move", "shop", "--to", "n1")
         cluster.nodes[1].kill()

@@ -16,6 +16,7 @@ from typing import Annotated, Final
 import msgspec
 from msgspec.structs import replace
 
+from muster_protocol.errors import UsageError
 from muster_protocol.programs import ingress
 from muster_protocol.programs.records import Allocation, Program, Record, Task, secret_key
 
@@ -73,6 +74,15 @@ def declarations(single: Program) -> dict[str, Program]:
         task = Task(address=address, user=task.user, where=where)
         programs[ingress.ADDRESS] = Program(task=task, on=single.on)
     return programs
+
+
+def check_no_conversion(before: Program, after: Program) -> None:
+    """Errors: UsageError if this would leave an issuer without fronts, which serves nothing, or
+    fronts without an issuer, whose certificates expire."""
+    if ingress.is_issuer(before.task) != ingress.is_issuer(after.task):
+        change = "adds" if ingress.is_issuer(after.task) else "drops"
+        advice = "only muster ingress enable --replace converts all its programs"
+        raise UsageError(f"that version of the ingress {change} --everywhere: {advice}")
 
 
 def followed_url(task: Task) -> str:

@@ -10,7 +10,7 @@ from muster.control.cli.context import Context, Exit
 from muster.scheduler.commands import retries
 from muster.scheduler.commands.run import await_start
 from muster.scheduler.commands.verdicts import until_up
-from muster.scheduler.commands.waiting import NotDone, ask_hosts, end_each
+from muster.scheduler.commands.waiting import NotDone, ask_hosts, end_each, until_gone
 from muster_protocol.control.programs import ProgramRow
 from muster_protocol.programs import fronts, ingress
 from muster_protocol.programs.addresses import check_address
@@ -48,16 +48,40 @@ def enable(
         numbers[name] = retries.put(context, **fields).number
         if name == ingress.FRONT and before == [ingress.NAME]:
             _check_fronts(context, rows[ingress.NAME])
+    try:
+        code = _await_all(context, wanted, numbers)
+    except NotDone as error:
+        if before != [ingress.NAME] or ingress.FRONT not in wanted:
+            raise
+        if ingress.is_issuer((single := programs[ingress.NAME]).task) or not single.is_wanted:
+            raise  # it has served nothing
+        _undo_conversion(context, wanted, single)
+        raise NotDone(str(error), "the single ingress runs again, as it was") from error
+    if code == Exit.OK and not before:
+        context.terminal.note("publish a program with --route NAME:PORT, or `route` in a file")
+    return code
+
+
+def _await_all(context: Context, wanted: Mapping[str, Program], numbers: Mapping[str, int]) -> int:
+    """Returns the exit code. Errors: NotDone."""
     *first, last = sorted(wanted, key=[ingress.NAME, ingress.FRONT, ingress.ADDRESS].index)
     for name in first:
         if context.as_json:  # it prints one result
             until_up(context, name, number=numbers[name])
         elif code := await_start(context, name, wanted[name].task, number=numbers[name]):
             return code
-    code = await_start(context, last, wanted[last].task, number=numbers[last])
-    if code == Exit.OK and not before:
-        context.terminal.note("publish a program with --route NAME:PORT, or `route` in a file")
-    return code
+    return await_start(context, last, wanted[last].task, number=numbers[last])
+
+
+def _undo_conversion(context: Context, wanted: Mapping[str, Program], single: Program) -> None:
+    """Without this, all sites might stay down. Errors: NotDone."""
+    context.terminal.note("the conversion has failed, so the single ingress returns")
+    for name in fronts.companions(ingress.NAME):
+        if name in wanted:
+            retries.end(context, "programs.remove", name)
+            until_gone(context, name)
+    context.client.programs.rollback(ingress.NAME, to=single.number)
+    until_up(context, ingress.NAME, number=single.number)
 
 
 def _check_fronts(context: Context, single: ProgramRow) -> None:
