@@ -38,6 +38,8 @@ def test_rules_apply_to_each_request_and_change_without_a_restart(make_cluster, 
     sites.serial("api.test")
     check_paths(sites)
     check_lists(sites)
+    check_late_body(sites)
+    assert "shop.test/admin/db would stay routed" in sites.muster("rm", "shop", code=8)
     more = "--trusted-proxy", f"{PROXY},198.51.100.0/24", "--tcp-balancer", BALANCER
     sites.enable("--internal", "*", "--replace", "--redirect=old.test=example.org/new", *more)
     sites.serial("old.test")
@@ -57,6 +59,8 @@ def test_rules_apply_to_each_request_and_change_without_a_restart(make_cluster, 
     wait_for(lambda: site(sites, "/admin", CLERK) == 403, TIMEOUT_S, "the list has not changed")
     assert site(sites, "/admin/pay") == "shop"
     assert proxy_pids(sites) == proxies
+    file.write_text(sites.muster("export", "api"))
+    assert "shop.test/admin/db stays routed" in sites.muster("apply", file, "--prune", "--yes")
 
 
 def proxy_pids(sites):
@@ -92,6 +96,18 @@ def check_lists(sites):
     assert site(sites, "https://shop.test/admin") == site(sites, "x:admin") == 403
 
 
+def check_late_body(sites):
+    """The site does not read the body of a GET. An answer before its end could be cut short."""
+    with sites.connect("shop.test") as connection:
+        connection.sendall(b"GET /noted HTTP/1.1\r\nHost: shop.test\r\nContent-Length: 2\r\n\r\nx")
+        for _ in range(10):
+            assert site(sites, "/") == "shop"
+        assert "/noted" not in sites.ledger.read_text()
+        connection.sendall(b"x")
+        assert connection.recv(12) == b"HTTP/1.1 200"
+        assert "/noted" in sites.ledger.read_text()
+
+
 def check_redirects(sites):
     path = "/a%2Fb//%0d%0aX:y?q={http.request.host}&%[src]=${HOME}"
     for name, target in (
@@ -120,6 +136,8 @@ def check_proxies(sites):
         (PROXY, "2001:db8:8000::1", "2001:db8:8000::1", 403),
         (PROXY, "7fc8::1", "7fc8::1", 403),  # it begins with the bits of the office
         (PROXY, "2001:db8:7fff::1", "2001:db8:7fff::1", "shop"),
+        (PROXY, "[2001:db8::1]:4711", "2001:db8::1", "shop"),
+        (PROXY, f"{CLERK}:4711", CLERK, "shop"),
         (PROXY, f"{OUTSIDER}, {CLERK},198.51.100.9", CLERK, "shop"),
     ]
     chosen = dict.fromkeys(("X-Forwarded-Prefix", "X-Forwarded-Host", "CF-Connecting-IP"), "x")

@@ -36,7 +36,7 @@ from muster_protocol.programs.records import (
     Wall,
 )
 from muster_protocol.programs.released_reasons import OF_END, received
-from muster_protocol.programs.routes import routed_ports
+from muster_protocol.programs.routes import routed_ports, with_lists_of
 from muster_protocol.programs.rules.storage import with_storage_of
 from muster_protocol.types import UInt
 
@@ -233,7 +233,7 @@ def with_verdict(rollout: Rollout, verdict: Verdict) -> Rollout:
 def returned(program: Program, good: Program, *, wall: float) -> Program:
     """The record with which a program returns to its good version. An operator's choice of a
     replica belongs to the volume, and not to a version."""
-    good = with_storage_of(program, good)
+    good = with_lists_of(program, with_storage_of(program, good))
     rules = good.data
     if rules is not None and program.data is not None:
         rules = replace(rules, use=program.data.use, use_wall=program.data.use_wall)

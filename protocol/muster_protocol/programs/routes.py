@@ -89,6 +89,37 @@ def covers(outer: str, inner: str) -> bool:
     return f"{inner}/".lower().startswith(f"{outer}/".lower())
 
 
+def with_lists_of(program: Program, earlier: Program) -> Program:
+    """The `earlier` version with the present lists, as far as they concern its routes. A rollback
+    that nobody has asked for must not open what an administrator has just restricted."""
+    lists = dict(earlier.allow_from)
+    own = prefixes_of(earlier)
+    for prefix, networks in sorted(program.allow_from.items()):
+        is_routed = any(covers(each, prefix) for each in own)
+        below = (each for each in own if covers(prefix, each))
+        lists |= dict.fromkeys([prefix] if is_routed else below, networks)
+    return replace(earlier, allow_from=lists)
+
+
+def lost_lists(before: Iterable[Program], after: Collection[Program]) -> list[str]:
+    """The names and paths that are still served after a change, but without their list."""
+    served = [prefix for program in after for prefix in prefixes_of(program)]
+    kept = [item for program in after for item in program.allow_from.items()]
+    restricted = (
+        (max(prefix, route, key=len), networks)
+        for program in before
+        for prefix, networks in program.allow_from.items()
+        for route in served
+        if covers(route, prefix) or covers(prefix, route)
+    )
+    lost = (
+        path
+        for path, networks in restricted
+        if not any(covers(prefix, path) and {*allowed} <= {*networks} for prefix, allowed in kept)
+    )
+    return sorted(set(lost))
+
+
 def check_names(
     program: Program, before: Program | None, others: Iterable[tuple[str, Program]]
 ) -> None:
@@ -105,8 +136,14 @@ def check_names(
     if new and len(owners) + len(prefixes_of(program)) > ROUTES_MAX:
         raise UsageError(f"a cluster has at most {ROUTES_MAX} routes: remove some first")
     targets = {name: to for _, other in others for name, to in other.redirects.items()}
+    paths = [prefix for prefix in (*owners, *prefixes_of(program)) if "/" in prefix]
+    targets = {
+        name: to
+        for name, to in (targets | program.redirects).items()
+        if not any(f"{to}/".startswith(f"{path}/") for path in paths)  # it ends at that route
+    }
     for name in program.redirects:
-        if _returns_to(name, targets | program.redirects):
+        if name in targets and _returns_to(name, targets):
             raise UsageError(f"the redirect of {name} leads back to that name")
 
 

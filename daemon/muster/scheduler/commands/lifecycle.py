@@ -127,13 +127,20 @@ def _stop(args: argparse.Namespace, context: Context) -> int:
 
 
 def _rm(args: argparse.Namespace, context: Context) -> int:
+    from muster.client.errors import Conflict
     from muster.scheduler.commands.volume_status import data_of
     from muster.scheduler.commands.waiting import end_each
     from muster_protocol.programs.pools import is_pool_queue, queue_name
     from muster_protocol.programs.postgres.declaration import is_database
+    from muster_protocol.programs.routes import lost_lists
 
     listed = context.client.programs.list()
-    units = {row.name: row.program.task.units for row in listed.programs if row.program is not None}
+    programs = {row.name: row.program for row in listed.programs if row.program is not None}
+    staying = [program for name, program in programs.items() if name not in args.names]
+    if opened := lost_lists((programs[x] for x in args.names if x in programs), staying):
+        reason = f"{', '.join(opened)} would stay routed, but lose the allowed networks"
+        raise Conflict(reason, "first move that `allow-from` to the route's program, or drop it")
+    units = {name: program.task.units for name, program in programs.items()}
     data = {row.name: row for row in data_of(context, listed)}
     databases = [row.name for row in listed.programs if is_database(row.program)]
 

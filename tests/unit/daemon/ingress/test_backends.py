@@ -194,3 +194,37 @@ def test_a_limited_deploy_changes_no_list_and_no_redirect(model, change):
 def test_a_rule_that_cannot_work_is_refused(model, key, text, reason):
     with pytest.raises(UsageError, match=reason):
         put(model, "shop", SHOP | {key: text})
+
+
+@pytest.mark.parametrize(
+    ("route", "restricted", "kept"),
+    [
+        ("shop.test", "shop.test/admin", ["shop.test/admin"]),
+        ("shop.test/api", "shop.test", ["shop.test/api"]),
+        ("other.test", "shop.test", []),
+    ],
+)
+def test_an_automatic_rollback_keeps_a_new_list(model, route, restricted, kept):
+    put(model, "shop", SHOP | {"route": f"{route}:8000"})
+    model.run(10)
+    failing = {"command": ["missing"], "on-failure": "rollback", "healthy-within": "10s"}
+    put(model, "shop", SHOP | failing | {"allow-from": f"{restricted}=10.0.0.0/8"})
+    model.run(30)
+    seen = overview(model)
+    assert (seen.programs["shop"].number, seen.rollouts["shop"].state) == (1, "healthy")
+    assert [each.prefix for each in seen.routes[0].allowed] == kept
+
+
+def test_a_rollback_by_hand_names_the_paths_that_it_opens(model):
+    for lists in ([], ["shop.test/admin=10.0.0.0/8"]):
+        put(model, "shop", SHOP | {"allow-from": ["shop.test/db=10.0.0.1", *lists]})
+        model.run(10)
+    message = ask(model, "programs.rollback", name="shop").message
+    assert message.endswith("more networks for shop.test/admin")
+
+
+def test_a_name_may_be_redirected_to_its_own_routed_path(model):
+    table = SHOP | {"route": "shop.test/app:8000"}
+    put(model, "shop", table | {"redirect": "shop.test=shop.test/app"})
+    with pytest.raises(UsageError, match="leads back"):
+        put(model, "shop", table | {"redirect": "shop.test=shop.test/apple"})
