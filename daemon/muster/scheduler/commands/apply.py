@@ -288,7 +288,7 @@ def _plan(
     from muster_protocol.programs.declare import check_no_overlap
     from muster_protocol.programs.fronts import is_part
     from muster_protocol.programs.postgres.declaration import is_database, is_database_address
-    from muster_protocol.programs.routes import check_names
+    from muster_protocol.programs.routes import check_names, lost_lists
 
     listed = context.client.programs.list().programs
     running = {row.name: row.program for row in listed if row.program is not None}
@@ -326,6 +326,8 @@ def _plan(
                 rest = (each for each in after.items() if each[0] != name)
                 check_names(after[name], running.get(name), rest)
     faults.refuse()
+    for prefix in lost_lists((running[name] for name in removed), after.values()):
+        context.terminal.note(f"{prefix} stays routed, but --prune removes its `allow-from`")
     return ApplyResult(programs=programs, removed=removed, kept=retained)
 
 

@@ -309,6 +309,8 @@ class DeclarationHandlers(LeaderHandlers):
         programs = {**overview.programs, name: wanted}
         if not takes_address:
             check_address(name, programs, before)
+            if before is not None and ingress.is_issuer(before.task) and ingress.FRONT in programs:
+                fronts.check_no_conversion(before, wanted)
         declare.check_no_overlap(name, programs, before)
         await check_removed(self._node, records, overview, name, wanted)
 
@@ -429,6 +431,8 @@ class DeclarationHandlers(LeaderHandlers):
             if versions.has_data:
                 target = history.with_volume_of(program, target)
             target = await self._permitted_rollback(caller, program, target)
+            if ingress.is_issuer(target.task):
+                fronts.check_no_conversion(program, target)
             await self._check_others(records, name, target)
             target = await claimed(records, versions, name, target)
             has_new_files = target.secrets_id != program.secrets_id
@@ -440,6 +444,8 @@ class DeclarationHandlers(LeaderHandlers):
             if await versions.store(after, await versions.restored(target.number, caller)):
                 message = f"{name} returns to version {target.number}"
                 message += f", and its volume keeps {', '.join(added)}" if added else ""
+                if opened := routes.lost_lists([program], [after]):
+                    message += f"; that version allows more networks for {', '.join(opened)}"
                 break
         await versions.delete_unused(retained)
         return DoneResult(message=message)
