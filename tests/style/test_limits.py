@@ -384,7 +384,8 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
         "results that a variable keeps for a merge": [protocol("agents.trials:RESULTS_MAX")],
     },
     "Queues": {
-        "data of a job, or its result": [protocol("agents.queue:JOB_BYTES_MAX")],
+        "data of a job": [protocol("agents.job_parts:DATA_BYTES_MAX")],
+        "result of a job": [protocol("agents.queue:JOB_BYTES_MAX")],
         "jobs in a queue": [Queue.jobs_max, daemon("runtime.queue:BYTES_MAX"), FULL_PERCENT],
         "kinds of jobs": [protocol("agents.queue:KINDS_MAX")],
         "waiting consumers": [daemon("agents.process.durable_mailbox:CALLS_MAX")],

@@ -409,12 +409,15 @@ class AgentProcessLink:
             self._blob_token = self._blob_token or self._node.entropy.token_bytes(32).hex()
             self._node.process_tokens[self._blob_token] = lambda: self.rights
             in_bulk = self._store.has_version(features.BULK_SAVES)
-            self._sender.add(link.Begin(True, self._node.blob_socket(), self._blob_token, in_bulk))
-            if not in_bulk:
-                self._nursery.start_soon(self._begin_after_upgrade, message)
+            large_jobs = self._store.has_version(features.LARGE_JOBS)
+            socket = self._node.blob_socket()
+            self._sender.add(link.Begin(True, socket, self._blob_token, in_bulk, large_jobs))
+            if not large_jobs:
+                awaited = features.LARGE_JOBS if in_bulk else features.BULK_SAVES
+                self._nursery.start_soon(self._begin_after_upgrade, message, awaited)
 
-    async def _begin_after_upgrade(self, message: link.Begin) -> None:
-        while not self._store.has_version(features.BULK_SAVES):
+    async def _begin_after_upgrade(self, message: link.Begin, awaited: features.Feature) -> None:
+        while not self._store.has_version(awaited):
             await self._clock.sleep(VERSION_POLL_INTERVAL_S)
         self._begin(message)
 

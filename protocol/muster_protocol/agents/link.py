@@ -220,13 +220,14 @@ class Begin(msgspec.Struct, frozen=True, array_like=True, tag=13):
     """The process's first message on a connection. The daemon then opens another one to the worker,
     for the next process. `supports_cancel`: the process knows `CancelCall`. A daemon that knows it,
     too, sends the same message back, with the socket and the token for its blob server.
-    `saves_in_bulk`: the cluster knows `BulkTransaction`. If it learns that later, the daemon sends
-    the message again."""
+    `saves_in_bulk`: the cluster knows `BulkTransaction`. `stores_large_jobs`: it knows `job_parts`.
+    If it learns either later, the daemon sends the message again."""
 
     supports_cancel: bool = False
     blob_socket: str = ""
     blob_token: str = ""
     saves_in_bulk: bool = False
+    stores_large_jobs: bool = False
 
 
 class ProcessScope(msgspec.Struct, frozen=True, array_like=True, tag=19):

@@ -239,6 +239,7 @@ class RunningAgents:
         elif isinstance(message, link.Begin):
             connection.supports_cancel = message.supports_cancel
             self.ports.saves_in_bulk = message.saves_in_bulk
+            self.ports.stores_large_jobs = message.stores_large_jobs
             path = message.blob_socket
             self.ports.large.blobs.target = Target(path, message.blob_token) if path else None
         elif isinstance(message, link.Fetched):
