@@ -49,7 +49,7 @@ def _verify(context: Context, name: str) -> tuple[BlobsResult, bool]:
 
 def _view(result: BlobsResult, scope: str) -> list[Block]:
     if not result.blobs:
-        return [f"there are no blobs{scope}; they hold artifacts and large code"]
+        return [f"there are no blobs{scope}; they hold artifacts, pushed images and large code"]
     rows = [
         [
             row.program,
