@@ -93,7 +93,8 @@ def check_lists(sites):
     assert [site(sites, each) for each in public] == ["shop"] * len(public)
     for host in ("SHOP.test.:443", "shop.test:1:2", "shop.test/x"):
         assert site(sites, "/admin", Host=host) in (400, 403, 404)
-    assert site(sites, "https://shop.test/admin") == site(sites, "x:admin") == 403
+    assert site(sites, "https://shop.test/admin") == 403
+    assert site(sites, "x:admin") in (400, 403)  # newer proxies refuse it as invalid
 
 
 def check_late_body(sites):

@@ -163,13 +163,15 @@ CLIENT: Final = """
     http-request set-header x-real-ip %[var(req.client)]
 """
 
+HOP_ADDRESS: Final = "req.fhdr(x-forwarded-for),word(-{},', '),word(1,'[]'),ipmask(32,128)"
+"""Some proxies append a port, and therefore write IPv6 addresses in brackets."""
+
 HOP: Final = """
     http-request set-var(req.hops) int({back}) if is_proxy
     http-request set-var(req.peer) str(open) if is_proxy
-    acl has{back} "req.fhdr(x-forwarded-for),word(-{back},', '),word(1,'[]'),ipmask(32,128)" -m found
+    acl has{back} "{address}" -m found
     http-request set-var(req.peer) str(unknown) if is_open !has{back}
-    http-request set-var(req.text) "req.fhdr(x-forwarded-for),word(-{back},', ')" if is_open
-    http-request set-var(req.client) "var(req.text),word(1,'[]'),ipmask(32,128)" if is_open
+    http-request set-var(req.client) "{address}" if is_open
     http-request set-var(req.hex) var(req.client),hex if is_open
     http-request set-var(req.bits) var(req.hex),length,concat(:,req.hex) if is_open
     http-request set-var(req.peer) var(txn.bank),concat(peer:,req.bits),{find} if is_open
@@ -230,7 +232,10 @@ def configuration(
     *, wait_s: float, ask_descriptor: int, log_descriptor: int, closed_port: int, connections: int
 ) -> str:
     """The requests that wait for one site cannot take all of the `connections`."""
-    hops = "".join(HOP.format(find=FIND, back=back) for back in range(1, PROXIES_MAX + 2))
+    hops = "".join(
+        HOP.format(find=FIND, back=back, address=HOP_ADDRESS.format(back))
+        for back in range(1, PROXIES_MAX + 2)
+    )
     head = CONFIG.format(
         connections=connections,
         api=API_SOCKET,

@@ -66,11 +66,13 @@ class Issuer:
                 nursery.cancel_scope.cancel()
 
     async def _take_back(self) -> None:
-        while True:
+        is_done = False
+        while not is_done:
             with self._instance.trying("read the published certificates"):
                 await self._publisher.take_back()
-                return
-            await self._clock.sleep(POLL_INTERVAL_S)
+                is_done = True
+            if not is_done:
+                await self._clock.sleep(POLL_INTERVAL_S)
 
     async def _publish(self) -> None:
         instance = self._instance

@@ -15,8 +15,8 @@ import msgspec
 from muster.scheduler.commands.program_views import UNFINISHED, way_back
 from muster.store.commands.contents import unfinished_rollouts
 from muster_protocol.programs import rollouts
-from muster_protocol.programs.workloads import is_agent
 from muster_protocol.programs.routes import with_lists_of
+from muster_protocol.programs.workloads import is_agent
 from muster_protocol.scheduler.stored import StoredReader
 
 if TYPE_CHECKING:
