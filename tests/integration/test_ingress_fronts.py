@@ -73,6 +73,10 @@ def test_an_ingress_converts_with_its_certificates_and_back(make_cluster, tmp_pa
         for path in sites.cluster.directory.rglob("journal-*.seg"):
             assert b"PRIVATE KEY" not in path.read_bytes()
 
+        wrong = "--everywhere", "--listen", "192.0.2.1", "--replace"
+        assert "lacks the address" in sites.enable(*options, *wrong, code=1)
+        assert at_each(sites, lambda: health(sites.address)) == [200, 200]
+
         # Only the issuer gets another CA, so the running fronts have to drop a valid certificate.
         issuer, _, front = file.read_text().partition("[ingress-front]")
         assert front

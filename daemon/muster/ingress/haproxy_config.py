@@ -58,6 +58,7 @@ LOG_FORMAT: Final = "slot=%[var(txn.slot)] status=%ST state=%ts"
 CHALLENGE_PATH: Final = "/.well-known/acme-challenge/"
 FIND: Final = f"map_beg({MAP_FILE})"
 PLAIN: Final = "content-type text/plain string"
+REFUSAL: Final = r'content-type text/plain lf-string "Not allowed from %[var(req.client)]\n"'
 
 CONFIG: Final = """\
 global
@@ -206,7 +207,7 @@ GUARDS: Final = r"""
     acl is_admitted var(txn.bank),concat(admit:,req.guard,:),concat(,req.bits),{find} -m found
     http-request set-var(req.no) bool(1) if is_guarded !is_visitor or is_guarded !is_admitted
     acl is_refused var(req.no) -m found
-    http-request return status 403 {plain} "This is not allowed from your network.\n" if is_refused
+    http-request return status 403 {refusal} if is_refused
     # A program that has only one path must not get requests for its other ones.
     acl is_part var(txn.bank),concat(part:,req.key),{find} -m found
     http-request return status 400 {plain} "This path leaves its directory.\n" if climbs is_part
@@ -242,7 +243,7 @@ def configuration(
         traffic=TRAFFIC_SOCKET,
         find=FIND,
         client=CLIENT.format(find=FIND, hops=hops),
-        guards=GUARDS.format(find=FIND, plain=PLAIN),
+        guards=GUARDS.format(find=FIND, plain=PLAIN, refusal=REFUSAL),
         close=CLOSE_HEADER,
         challenge=CHALLENGE.format(find=FIND, path=CHALLENGE_PATH),
         request_id=REQUEST_ID,

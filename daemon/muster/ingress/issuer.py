@@ -11,6 +11,7 @@ from functools import partial
 from typing import Final
 
 import trio
+from msgspec.structs import replace
 
 from muster.ingress import accounts, caddy, storage
 from muster.ingress.children import Children, caddy_modules
@@ -18,6 +19,7 @@ from muster.ingress.instance import Instance
 from muster.ingress.probes import Probes
 from muster.ingress.published import POLL_INTERVAL_S, Publisher
 from muster_protocol.errors import LocalError
+from muster_protocol.programs.ingress import IngressReport
 from muster_protocol.programs.listings import Receipt
 
 FRONTS_DELAY_S: Final = 3.0
@@ -92,7 +94,16 @@ class Issuer:
         await self._may_order.wait()
         await self._clock.sleep(FRONTS_DELAY_S)
         nursery.start_soon(self._probes.run)
-        await self._instance.keep_reporting(self._probes.report)
+        await self._instance.keep_reporting(self._report)
+
+    def _report(self) -> IngressReport | None:
+        if (report := self._probes.report()) is None:
+            return None
+        names = dict(report.names)
+        for name, (issued, expires) in self._publisher.inherited.items():
+            if name in names and not names[name].expires:
+                names[name] = replace(names[name], issued=issued, expires=expires)
+        return replace(report, names=names)
 
     async def _check_caddy(self, port: int) -> None:
         """The worker has no port to check. Errors: LocalError if Caddy hangs; OSError."""

@@ -44,14 +44,21 @@ ALL_ERRORS_CHARACTERS_MAX: Final = 60_000
 """The report with all names is one value in the store."""
 
 
+class _AcmeProblem(msgspec.Struct, frozen=True):
+    detail: str = ""
+
+
 class _LogEntry(msgspec.Struct, frozen=True):
     level: str
     identifier: str
-    error: str
+    error: str = ""
+    problem: _AcmeProblem = _AcmeProblem()
 
 
 class _Name(msgspec.Struct):
     report: NameReport = NameReport()
+    detail: str = ""
+    """Why the CA has failed a challenge. The order's own error only says that none is left."""
     is_probed: bool = False
     stored_ns: int = 0
     """When Caddy last wrote its certificate."""
@@ -95,10 +102,12 @@ class Probes:
             entry = msgspec.json.decode(line, type=_LogEntry)
         except msgspec.DecodeError:
             return  # it is about something else
-        if entry.level == "error" and (state := self._names.get(entry.identifier)):
+        if entry.level != "error" or (state := self._names.get(entry.identifier)) is None:
+            return
+        if reason := entry.problem.detail or state.detail or entry.error:
             length = min(ERROR_CHARACTERS_MAX, ALL_ERRORS_CHARACTERS_MAX // len(self._names))
-            text = " ".join(entry.error.split())[:length]
-            state.report = replace(state.report, error=text)
+            state.report = replace(state.report, error=" ".join(reason.split())[:length])
+        state.detail = entry.problem.detail
 
     def report(self) -> IngressReport | None:
         """None until all stored certificates are probed, since it would call them missing. Errors:

@@ -29,6 +29,9 @@ class Publisher:
 
     def __init__(self, instance: Instance) -> None:
         self._instance = instance
+        self.inherited: dict[str, tuple[float, float]] = {}
+        """The validity of each published certificate that the volume lacked at the start, such as
+        one of the previous CA. Fronts serve it until it is replaced."""
         self._read: dict[str, tuple[int, Certificate]] = {}
         """The certificates in the volume, each with the time of its file."""
 
@@ -38,6 +41,7 @@ class Publisher:
         index = (await self._instance.client.call("ingress.published")).index or Index()
         own = await trio.to_thread.run_sync(self._stored, index.digests)
         for name, each in (await _fetch(self._instance, index, own)).items():
+            self.inherited[name] = validity(each)
             is_newer = name not in own or validity(each) > validity(own[name])
             if is_newer and each.authority != caddy.OWN_AUTHORITY:  # its root may be lost, too
                 folder = self._instance.storage / storage.CERTIFICATES / each.authority / name

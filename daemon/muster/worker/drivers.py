@@ -17,6 +17,7 @@ import trio
 from msgspec.structs import replace
 
 from muster.base.config.schema import WorkerSection
+from muster.base.hosts import is_own_host
 from muster.base.world import Clock, Offload
 from muster.worker.artifacts.fetches import Fetches
 from muster.worker.check_commands import CheckCommands
@@ -190,6 +191,8 @@ class IngressDriver(CommandDriver):
         except (CannotStart, UsageError) as error:
             return Plain(str(error))
         runs_here = self.host.is_running(check.name) or ingress.is_issuer(check.task)
+        if check.name == ingress.FRONT and not is_own_host(settings.local_address):
+            return Plain(f"it lacks the address {settings.listen}: leave out --listen")
         why_not = partial(why_no_ingress, command, settings, runs_here=runs_here)
         return Plain(await trio.to_thread.run_sync(why_not, abandon_on_cancel=True))
 

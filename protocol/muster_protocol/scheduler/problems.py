@@ -90,6 +90,7 @@ def problems_of_programs(
             problems = by_subject.setdefault(instance.name, [])
             problems += _of_rollout(overview, instance)
             problems += _of_failures(program, instance, wall)
+            problems += _of_front(program, instance)
             problems += _of_runs(
                 program, instance, wall, instance.name in running, waiting_s=waiting_s(program)
             )
@@ -189,6 +190,15 @@ def _of_rollout(overview: Overview, instance: InstanceView) -> Iterator[Problem]
     yield _problem(
         instance, Severity.WARNING if is_served else Severity.ERROR, text, next_step, failure.wall
     )
+
+
+def _of_front(program: Program, instance: InstanceView) -> Iterator[Problem]:
+    """Visitors may still be sent to a host whose front has ended, and cannot start again."""
+    ended = instance.allocation.ended
+    is_stuck = not instance.epoch and (instance.is_refused or instance.allocation.failures > 1)
+    if ended is not None and is_stuck and program.everywhere and is_ingress(program.task):
+        text = f"a host no longer serves the routes: {instance.note}"
+        yield _problem(instance, Severity.ERROR, text, "muster explain", ended.wall)
 
 
 def _of_failures(program: Program, instance: InstanceView, wall: float) -> Iterator[Problem]:

@@ -62,7 +62,7 @@ def ingress_outage(overview: Overview, wall: float) -> Problem | None:
     program = overview.programs.get(name)
     states = (each.state for each in overview.instances if each.name == name and each.epoch)
     if program is None or not ingress.is_ingress(program.task):
-        reason, fix = "there is no ingress", "muster ingress enable --address A/P"
+        reason, fix = "there is no ingress", "muster ingress enable --address A/P, or --everywhere"
     elif not program.is_wanted:
         reason, fix = "the ingress is stopped", "muster start ingress"
     elif not any(state is None or condition_of(program, state).is_up for state in states):
@@ -118,7 +118,7 @@ def _of_backend(view: RouteView, report: NameReport, wall: float) -> Problem | N
         reason = report.unreachable
         fix = (
             f"check that {target} serves HTTP on port {view.route.port}, and not only on loopback;"
-            " muster doctor on its host checks the firewall"
+            " muster doctor on its host checks the firewall and the links between hosts"
         )
     else:
         return None

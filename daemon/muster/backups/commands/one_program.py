@@ -89,11 +89,12 @@ def restore_one(args: argparse.Namespace, context: Context, backup: Path) -> int
     context.client.admin.restore_finish(list(programs), backup=restore.backup_id)
     repeats = _repeats(restore.manifest.contents, programs)
     when = render.local_time(restore.manifest.volumes.get(args.only, restore.manifest.store).wall)
+    along = fronts.companions(args.only)
     lines = [
         render.Styled(f"{args.only} is restored as of {when}, and stopped", "good"),
         *([f"its volume is on {node}", KEPT_ASIDE.format(name=args.only)] if node else []),
         *repeats,
-        *(f"next: muster start {name}" for name in reversed(programs)),
+        *(f"next: muster start {name}" for name in reversed(programs) if name not in along),
     ]
     result = RestoredResult(backup=str(backup), programs=list(programs), node=node, repeats=repeats)
     context.show(result, lambda _: lines)

@@ -219,8 +219,9 @@ def suggestion(word: str, words: Iterable[str]) -> str:
     """`did you mean X?`, if one of `words` is much like this one."""
     import difflib
 
-    close = difflib.get_close_matches(word, words, n=1)
-    return f"did you mean {close[0]}?" if close else ""
+    bare = {each.lstrip("-"): each for each in words}  # dashes would make all options look alike
+    close = difflib.get_close_matches(word.lstrip("-"), bare, n=1)
+    return f"did you mean {bare[close[0]]}?" if close else ""
 
 
 def command_index(argv: Sequence[str]) -> int:

@@ -17,7 +17,7 @@ CHECK: Final = "firewall"
 def check_firewall(section: WorkerSection, others: Iterable[str], uid: int) -> Finding:
     """`others`: the IP addresses of the other nodes. Blocks."""
     sources = [each for each in map(ipaddress.ip_address, others) if not each.is_loopback]
-    if not section.images:
+    if not (section.images or section.pushed_images):
         return ok(CHECK, "this host runs no containers, so it forwards nothing")
     if not sources:
         return ok(CHECK, "no other host is known that would have to reach its containers")

@@ -216,7 +216,8 @@ def _volume(view: PageView, row: ProgramRow) -> Html:
     interval = format_duration(volume.rules.every_s)
     how = f"is replicated every {interval}" if volume.rules.copies else "has no replicas"
     warnings = filter(None, (volume.why_not, volume.failure, *volume.warnings))
-    rows = [_replica(host, view.wall) for host in volume.hosts]
+    newest = max((host.mark for host in volume.hosts), default=None)
+    rows = [_replica(host, view.wall, is_newest=host.mark == newest) for host in volume.hosts]
     return section(
         "Volume",
         tag("p", tag("code", ", ".join(volume.directories)), f" {how}."),
@@ -225,12 +226,13 @@ def _volume(view: PageView, row: ProgramRow) -> Html:
     )
 
 
-def _replica(host: HostDataRow, now: float) -> list[str]:
+def _replica(host: HostDataRow, now: float, *, is_newest: bool) -> list[str]:
     age = format_duration(max(0.0, now - host.wall))
     replica = f"a replica, {age} old" if host.wall else "no replica yet"
+    original = "the original" if is_newest else "the files of an earlier run"
     return [
         host.node,
-        "the original" if host.is_original else replica,
+        original if host.is_original else replica,
         _size(host.size_bytes),
         _size(host.missing_bytes),
         host.trouble and marked("warn", host.trouble),

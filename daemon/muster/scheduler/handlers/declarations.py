@@ -275,7 +275,9 @@ class DeclarationHandlers(LeaderHandlers):
                 return NO_FENCING
             is_routed = after.routes or (after.redirects and params.name != ingress.NAME)
             if is_routed and not await StoredRecords(self._node).read(PROGRAMS + ingress.NAME):
-                return "no route is served yet: muster ingress enable --address A/P"
+                return (
+                    "no route is served yet: muster ingress enable --address A/P, or --everywhere"
+                )
         volumes = after.task.container.volumes if after.task.container is not None else ()
         local = [volume.partition(":")[0] for volume in volumes if volume.startswith("/")]
         if local and may_move(after) and not (after.task.data or after.task.mounts):

@@ -89,3 +89,15 @@ async def test_the_report_has_the_earliest_expiry_and_a_silent_backend(
     reports = probes.report().names.values()
     assert backends.unreachable() == {"b": "refused", "c": "silent"}
     assert {each.expires for each in reports} == {chain[1].not_valid_after_utc.timestamp()}
+
+
+def test_the_reason_of_the_ca_outlasts_the_error_of_its_order(tmp_path):
+    (tmp_path / AUTHORITY).mkdir(parents=True)
+    (tmp_path / AUTHORITY / "root.crt").touch()
+    probes = Probes(Settings(listen="::"), tmp_path, TrioClock(), dial=None)
+    probes.follow(["a"])
+    errors = []
+    for field in (b'"problem": {"detail": "no DNS"}', b'"error": "no solvers"', b'"error": "busy"'):
+        probes.read_log(b'{"level": "error", "identifier": "a", %b}' % field)
+        errors.append(probes.report().names["a"].error)
+    assert errors == ["no DNS", "no DNS", "busy"]
