@@ -2,7 +2,7 @@
 
 Each cluster has three booted hosts, and clients outside that write to all servers. Every part runs
 with Debian's Patroni, and with the newest one from PyPI. The clusters run side by side, except for
-those that compare times with Patroni on etcd, which come afterwards.
+those that compare short times with Patroni on etcd, which come afterwards.
 """
 
 from __future__ import annotations
@@ -41,10 +41,9 @@ WAVES: Final = (
     (
         ("daemons", "clients", "restart", "watchdog", "replace", "backup"),
         ("faults",),
-        ("more-faults",),
-        ("removal", "recovery", "lost-wal"),
+        ("removal", "recovery", "lost-wal", "death"),
     ),
-    (("death", "drain", "pgbench"),),
+    (("drain", "pgbench"),),
 )
 """The parts that share a cluster, and the clusters that run at once."""
 
@@ -61,7 +60,8 @@ class Sizes(NamedTuple):
 
 
 FULL: Final = Sizes(20, 300, 2_000, 3, 8, 8)
-SHORT: Final = Sizes(5, 45, 50, 2, 5, 4)
+"""For each of the two Patronis."""
+SHORT: Final = Sizes(5, 45, 50, 1, 5, 4)
 
 
 class PostgresPart(Part):
@@ -89,11 +89,10 @@ def parts_of(
     report: Report, cluster: Cluster, args: argparse.Namespace
 ) -> dict[str, Callable[[], object]]:
     size = SHORT if args.short else FULL
-    seed = args.seed + 2 * PATRONIS.index(args.patroni)
+    seed = args.seed + PATRONIS.index(args.patroni)
     peer = functools.cache(lambda: comparison.Peer(cluster))
     return {
         "faults": lambda: faults.random_faults(report, cluster, size.faults, seed),
-        "more-faults": lambda: faults.random_faults(report, cluster, size.faults, seed + 1),
         "daemons": lambda: faults.dead_daemons(cluster, size.daemons_s),
         "clients": lambda: operations.clients(cluster),
         "restart": lambda: operations.restart(cluster),

@@ -13,7 +13,7 @@ import statistics
 import time
 from typing import Final
 
-from acceptance.postgres.cluster import ADDRESS, Cluster
+from acceptance.postgres.cluster import ADDRESS, DIRECTORY, Cluster
 from acceptance.postgres.ledger import TABLE, Ledger
 from acceptance.site.hosts import Host
 from systemd.cluster import each
@@ -45,7 +45,7 @@ class Peer:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         cluster.recovered()
-        dynamic = json.loads(cluster.run(f"cat {HOME}/../muster/db/data/patroni.dynamic.json"))
+        dynamic = json.loads(cluster.run(f"cat {DIRECTORY}/data/patroni.dynamic.json"))
         each(cluster.hosts, lambda host: self._start(host, dynamic))
         psql = f"psql -h {HOME} -p {PORT} -U postgres"
         self.roles()[0].run(

@@ -65,6 +65,8 @@ def create(args: argparse.Namespace, context: Context) -> int:
         raise Conflict(f"the database {name} has other options", "add --replace to change them")
     if declare(context, name, programs.pop(name)).restarts:
         until_up(context, name)
+    if not programs and d.address_name(name) in present:
+        retries.end(context, "programs.remove", d.address_name(name))
     for key, program in programs.items():
         declare(context, key, program)
     row = servers.until(context, name, servers.is_complete)
