@@ -207,3 +207,12 @@ def test_a_looping_side_member_fails_a_trial_in_a_minute_without_a_good_version(
     monkeypatch.setattr(GroupHosts, "_run_process", run_process)
     stack.file.write_text(stack.file.read_text().replace('healthy-within = "15s"', "") + MAILER)
     assert "not healthy within 60 s" in stack.muster("apply", "--yes", str(stack.file)).stderr
+
+
+@pytest.mark.slow
+def test_a_volume_marks_versions_only_once_all_hosts_would_keep_that(monkeypatch, tmp_path):
+    stack = Stack(monkeypatch, tmp_path, f'{VOLUME}data-engine = "btrfs"\ndata-size = "1G"\n')
+    for is_known in (False, True):
+        stack.hosts.registry.version = features.SNAPSHOT_FILES.cluster_version - (not is_known)
+        assert stack.apply(app=is_known).code == 0
+        assert stack.hosts.order.marks_versions is is_known

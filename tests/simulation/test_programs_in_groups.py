@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from muster.health.alerts.program_ends import read_program
 from muster_protocol.programs import exchange
 from muster_protocol.programs.member_jobs import jobs_of, started_names
+from muster_protocol.scheduler import member_runs
 from muster_protocol.scheduler.overview import OverviewRequest
 from muster_protocol.scheduler.problems import problems_of_programs
 from muster_simulator.machines.volumes import VolumeHosts
@@ -44,6 +45,7 @@ class JobHosts(deployments.LedgerHosts):
     _deliver = VolumeHosts._deliver
     takes_s = 5.0
     code = 0
+    failed_member = ""
 
     def __init__(self, seed):
         self.starts = []
@@ -88,9 +90,12 @@ class JobHosts(deployments.LedgerHosts):
 
     def _describe(self, host, machine, epoch):
         run = self.orders[epoch]
+        phases = {self.failed_member: exchange.MemberPhase.FAILED}
         members = tuple(
             exchange.MemberState(
-                name, exchange.MemberPhase.RUNNING, digest=run.digests.members[name]
+                name,
+                phases.get(name, exchange.MemberPhase.RUNNING),
+                digest=run.digests.members[name],
             )
             for name in started_names(run.task)
         )
@@ -213,3 +218,46 @@ def test_a_planned_stop_waits_for_a_run_that_it_would_break(monkeypatch, tmp_pat
         assert stack.job.state == "running"
     else:
         assert (stack.job.ended.code, stack.job.ended.was_interrupted) == (0, False)
+
+
+@pytest.mark.parametrize("change", ["db", "drain"])
+@pytest.mark.parametrize("option", ["", "retry = true", 'time-limit = "1h"'])
+def test_a_long_run_without_a_limit_is_stopped_for_a_change(monkeypatch, tmp_path, change, option):
+    monkeypatch.setattr(member_runs, "PREEMPT_AFTER_S", 20.0)
+    stack = Stack(monkeypatch, tmp_path, YEARLY + option)
+    stack.hosts.takes_s = 100.0
+    stack.do("start", "web/dump")
+    stack.run(30.0)
+    assert stack.job.state == "running", "nothing waits for it yet"
+    stack.hosts.takes_s = 1.0
+    if change == "db":
+        stack.apply(db=1)
+    else:
+        stack.do("drain", stack.job.node)
+    stack.run(10.0)
+    assert len(stack.hosts.starts) == 1 + ("retry" in option)
+    assert stack.job.ended.why == ("" if option else member_runs.PREEMPTED)
+    assert ("program:web/dump" in stack.problems()) is (not option)
+
+
+@pytest.mark.parametrize(("before", "runs"), [("dump", 0), ("app", 1)])
+def test_a_job_after_a_failed_migration_does_not_run(monkeypatch, tmp_path, before, runs):
+    stack = Stack(monkeypatch, tmp_path, YEARLY)
+    migration = 'name = "migrate"\ncommand = "migrate"\nmigration = true\n[[web.members]]\n'
+    line = f'name = "{before}"'
+    stack.file.write_text(stack.file.read_text().replace(line, migration + line))
+    stack.hosts.failed_member = "migrate"
+    assert stack.muster("apply", "--yes", str(stack.file)).code
+    stack.muster("start", "web/dump")
+    stack.run(10.0)
+    assert len(stack.hosts.starts) == runs
+
+
+def test_runs_that_follow_each_other_without_a_gap_let_a_drain_through(monkeypatch, tmp_path):
+    stack = Stack(monkeypatch, tmp_path, f'{MINUTELY}if-running = "wait"')
+    stack.hosts.takes_s = 80.0
+    stack.run(70.0)
+    home = stack.hosts.home
+    stack.do("drain", stack.job.node)
+    assert stack.hosts.home is not home
+    assert "cluster.agent.failed" not in stack.hosts.published

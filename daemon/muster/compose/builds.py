@@ -14,6 +14,7 @@ import msgspec
 
 from muster.compose import values
 from muster.compose.mounts import Paths
+from muster.compose.short_names import searching_docker_hub
 from muster.scheduler.commands.images.engines import Engine
 from muster_protocol.errors import LocalError, UsageError
 
@@ -21,6 +22,9 @@ REMOTE: Final = re.compile(r"[a-z][a-z0-9+.-]*://|git@|service:")
 
 BASE: Final = "x-directory"
 """In a normalized `build`: the directory of its compose file."""
+
+DEFAULT_FILES: Final = ("Dockerfile", "dockerfile", "Containerfile")
+"""Docker also finds the second, and podman-compose the third."""
 
 REPEATED: Final = {
     "target": "--target",
@@ -85,7 +89,7 @@ def build_of(
     if inline and file:
         raise UsageError("it has both `dockerfile` and `dockerfile_inline`: keep one")
     if not REMOTE.match(context):  # Podman would prefer a Containerfile
-        file = os.path.join(context, file or "Dockerfile")
+        file = os.path.join(context, file or _default_file(context))
     options = [f"--file={'-' if inline else file}"] if inline or file else []
     options += [*(f"--platform={each}" for each in platforms), *_options(given, variables)]
     passed: dict[str, str] = {}
@@ -95,6 +99,11 @@ def build_of(
     if any("\0" in word for word in (context, *options, *passed.values())):
         raise UsageError("there is a zero byte in it")
     return Build(context, tuple(options), inline, tuple(passed.items()))
+
+
+def _default_file(context: str) -> str:
+    found = (each for each in DEFAULT_FILES if os.path.isfile(os.path.join(context, each)))
+    return next(found, DEFAULT_FILES[0])
 
 
 def _options(given: Mapping[str, Any], variables: Mapping[str, str]) -> Iterator[str]:
@@ -142,15 +151,20 @@ def run_build(build: Build, image: str, engine: Engine, show: Callable[[str], ob
     if engine.name == "podman":  # its own format drops HEALTHCHECK and SHELL, and its caches differ
         options = [each for each in options if not each.startswith("--cache-")]
         options += ["--format=docker", "--layers"]
+    elif engine.environ.get("BUILDX_BUILDER"):  # or else the tag would stay on an earlier build
+        options.append("--load")
     last = ""
-    with subprocess.Popen(  # noqa: S603 (no shell)
-        [engine.name, "build", f"--tag={tag}", *options, build.context],
-        env={**engine.environ, **dict(build.variables)},
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        errors="replace",
-    ) as process:
+    with (
+        searching_docker_hub(engine) as environ,
+        subprocess.Popen(  # noqa: S603 (no shell)
+            [engine.name, "build", f"--tag={tag}", *options, build.context],
+            env={**environ, **dict(build.variables)},
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            errors="replace",
+        ) as process,
+    ):
         assert process.stdin is not None
         assert process.stdout is not None
         with contextlib.suppress(BrokenPipeError), process.stdin:  # its output says why it ended

@@ -449,6 +449,8 @@ class RunInstance(msgspec.Struct, frozen=True, array_like=True, tag="run"):
     """A group that runs an earlier version replaces the members whose digests differ."""
     runs: dict[str, RunOrder] = {}
     """By member, until the leader has stored their ends. Any other run has to stop."""
+    marks_versions: bool = False
+    """Its btrfs volume may record the program's version, and retain a snapshot before a new one."""
 
     def updates(self, version: int) -> bool:
         """Whether this replaces members of its instance, which runs this version."""

@@ -27,6 +27,10 @@ class MemberJob(Record, frozen=True, kw_only=True):
     """Of the group's instance that has got the newest run. No other one may start it."""
     run: UInt = 0
     """Identifies that run. It follows the store's revision, so it never repeats."""
+    assigned_wall: float = 0.0
+    """When the leader ordered that run."""
+    is_preempted: bool = False
+    """That run has to stop, because it holds up a change of its group."""
     began_wall: float = 0.0
     """When the last finished run began, by the clock of its host's log."""
     times: MemberSchedule | None = None
@@ -35,6 +39,10 @@ class MemberJob(Record, frozen=True, kw_only=True):
     asked_wall: float = 0.0
     is_wanted: bool = True
     is_paused: bool = False
+
+    @property
+    def is_stopping(self) -> bool:
+        return self.is_preempted or not self.is_wanted
 
 
 MEMBER_JOBS: Final[Decoder[MemberJob]] = Decoder(MemberJob)

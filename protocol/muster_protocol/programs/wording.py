@@ -55,7 +55,9 @@ SENTENCES: Final = {
     Code.AWAITS_HEALTH: "waiting for its health check (so far: {detail})",
     Code.UNHEALTHY: "its health check fails: {detail}",
     Code.MEMBER_RESTARTS: "it restarts, because it {ending}",
-    Code.AWAITS_RUN: "it waits for a run; to end that: muster stop {job} && muster start {job}",
+    Code.AWAITS_RUN: (
+        "it waits for a run; to end that: muster stop {detail} && muster start {detail}"
+    ),
     Code.MEMBER_DOWN: "{members}",
     Code.LOST_CHANGE: "{warning}",
     Code.BLOCKED: "it does not answer: its {what} has run for {seconds} s",

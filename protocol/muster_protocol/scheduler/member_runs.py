@@ -6,7 +6,8 @@ and it has ended when that instance has.
 
 A run needs the members before it. It does not start until they are up, and a planned stop of one of
 them waits for its end. Nor does it overlap a migration, or start in a gated instance, whose writes
-a rollback would discard.
+a rollback would discard. A run without a time limit may hang, so after an hour it is stopped for
+a change that waits.
 """
 
 from __future__ import annotations
@@ -35,6 +36,11 @@ from muster_protocol.types import NodeId
 UNANSWERED_S_MAX: Final = 3.0
 """A worker that has missed two renewals may be dead. A run that it got would count as interrupted,
 while one that waits starts after the failover."""
+
+PREEMPT_AFTER_S: Final = 3_600.0
+"""Most dumps take less, and one that hung at night must not block the morning's release."""
+
+PREEMPTED: Final = "it has no `time-limit`, and after an hour was stopped for a change of its group"
 
 
 def decide_runs(decision: Decision, updating: Container[InstanceKey]) -> None:
@@ -66,6 +72,8 @@ class _Runs:
         if times != job.times or job.declared_wall > latest:
             job = replace(job, times=times, declared_wall=wall)
         job = replace(job, asked_wall=min(job.asked_wall, latest) if times else 0.0)
+        if job.assigned_wall > latest:
+            job = replace(job, assigned_wall=wall)
         if job.allocation.due_wall <= latest:
             return job
         return replace(job, allocation=replace(job.allocation, due_wall=max(wall, job.asked_wall)))
@@ -77,6 +85,8 @@ class _Runs:
         if allocation.session:
             if (ended := self._ending()) is None:
                 self._kind.on_staying(decision, self._instance, allocation)
+                if self._blocks_too_long():
+                    self._job = replace(self._job, is_preempted=True)
             else:
                 signals = self._end(ended)
         elif self._kind.program.is_wanted:
@@ -91,6 +101,13 @@ class _Runs:
             key = job_key(self._group[0], self._member.name)
             put = Put(key, record_bytes(self._job), self._entry.revision if self._entry else 0)
             decision.changes.append(PlannedChange(put, tuple(signals)))
+
+    def _blocks_too_long(self) -> bool:
+        decision = self._decision
+        if self._member.limit_s or decision.wall - self._job.assigned_wall < PREEMPT_AFTER_S:
+            return False
+        awaited = say(Code.AWAITS_RUN, detail=self._instance[0])
+        return cause_of(decision.notes.get(self._group, "")) == cause_of(awaited)
 
     def _obstacle(self, is_updating: bool) -> str:
         """For what a run that is due has to wait; "" if it can start."""
@@ -109,7 +126,11 @@ class _Runs:
             return "for the new version of its group"
         needed = _needed(self._program, self._member.name)
         settled = MemberPhase.RUNNING, MemberPhase.DONE, MemberPhase.FAILED
-        missing = (m.name for m in state.members if m.name in needed and m.phase not in settled)
+        missing = [m.name for m in state.members if m.name in needed and m.phase not in settled]
+        failed = {m.name for m in state.members if m.phase is MemberPhase.FAILED}
+        group_task = self._program.task
+        earlier = group_task.members[: group_task.member_names.index(self._member.name)]
+        missing += [each.name for each in earlier if each.is_migration and each.name in failed]
         return next((f"for the member {name}" for name in missing), "")
 
     def _start(self) -> list[ClusterSignal]:
@@ -120,6 +141,7 @@ class _Runs:
         after = self._kind.assigned(before, held.session, NodeId(held.node), decision.wall)
         run = decision.stored.revision + 1
         self._job = replace(self._job, allocation=after, epoch=entry.revision, run=run)
+        self._job = replace(self._job, assigned_wall=decision.wall, is_preempted=False)
         started = decision.signal(
             "cluster.agent.started", self._instance, after, previous="", is_planned=True
         )
@@ -132,6 +154,8 @@ class _Runs:
         state = self._decision.states.get((job.allocation.session, job.epoch))
         report = _report(state, self._member.name, job)
         if report is not None and report.code is not None:
+            if job.is_preempted and report.was_interrupted:
+                return replace(report, why=PREEMPTED, cause=None)
             return report
         entry = stored.allocations.get(self._group)
         reason: Reason = Plain("its group has ended")
@@ -194,7 +218,7 @@ def why_run_goes_first(
         is_affected = replaced is None or not _needed(program, member).isdisjoint(replaced)
         state = decision.state(instance)  # None until its host has reported to a new leader
         if is_affected and (state is None or serves(decision.condition(instance))):
-            return say(Code.AWAITS_RUN, job=f"{name}/{member}")
+            return say(Code.AWAITS_RUN, detail=f"{name}/{member}")
     return ""
 
 
@@ -213,7 +237,7 @@ def run_orders(stored: StoredPrograms, session: str) -> dict[int, dict[str, RunO
     for (_, member), entry in stored.jobs.items():
         job = entry.record
         if job.allocation.session == session:
-            orders.setdefault(job.epoch, {})[member] = RunOrder(job.run, not job.is_wanted)
+            orders.setdefault(job.epoch, {})[member] = RunOrder(job.run, job.is_stopping)
     return orders
 
 
@@ -232,7 +256,7 @@ def job_views(
         epoch = job.epoch if job.allocation.session else 0
         state = None
         if report := _report(states.get((job.allocation.session, epoch)), member, job):
-            phase = Phase.RUNNING if job.is_wanted else Phase.STOPPING
+            phase = Phase.STOPPING if job.is_stopping else Phase.RUNNING
             state = InstanceState(name, "0", epoch, phase, max(0.0, wall - report.began_wall))
         note = notes.get((f"{name}/{member}", "0"), "")
         view = InstanceView(

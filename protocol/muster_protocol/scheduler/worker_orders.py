@@ -74,11 +74,13 @@ class Outline(msgspec.Struct, frozen=True):
     """The orders of groups name their side members."""
     runs: dict[int, dict[str, RunOrder]] = {}
     """By the epoch of their group."""
+    marks_versions: bool = False
+    """All hosts would keep the snapshots from before new versions."""
 
     def digest(self) -> bytes:
         """The hash of all fields, in the form that release 0.5.0 hashes, too."""
         fields = msgspec.structs.asdict(self) | {"data": list(self.data.values())}
-        for later in ("has_side", "runs"):
+        for later in ("has_side", "runs", "marks_versions"):
             if not fields[later]:
                 del fields[later]
         return digest_of(list(fields.values()))
@@ -124,8 +126,9 @@ class Orders(msgspec.Struct, frozen=True):
         has_side = features.SIDE_MEMBERS.in_cluster(self.cluster_version())
         has_side &= worker.renew.knows(features.SIDE_MEMBERS)
         runs = run_orders(stored, session)
+        marks = features.SNAPSHOT_FILES.in_cluster(self.cluster_version())
         return Outline(
-            assigned, unexpected, checked, data, sends, lookups, revision, has_side, runs
+            assigned, unexpected, checked, data, sends, lookups, revision, has_side, runs, marks
         )
 
     def _checked(
@@ -148,6 +151,8 @@ class Orders(msgspec.Struct, frozen=True):
                 run = _run(instance, row, entry.record, outline.data.get(row.epoch))
                 if row.epoch in outline.runs:
                     run = replace(run, runs=outline.runs[row.epoch])
+                if outline.marks_versions and entry.record.image_rules is not None:
+                    run = replace(run, marks_versions=True)
                 order = run if row.epoch in states else _for_start(run, stored, self.lists)
                 orders.append(_with_side(order, entry.record) if outline.has_side else order)
         unexpected = (states[epoch] for epoch in outline.unexpected)

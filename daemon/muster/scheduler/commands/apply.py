@@ -84,7 +84,7 @@ def apply_tables(
     tables: dict[str, Any],
     built: Mapping[str, LocalImage] | None = None,
 ) -> int:
-    """Show the plan, ask, and deploy. `built`: the images that this command has built, by name."""
+    """Show the plan, ask, and deploy. `built`: for a compose project, its new images by name."""
     from muster.scheduler.commands.uploads import send_again
     from muster.scheduler.commands.waiting import call_with_retry
 
@@ -96,6 +96,8 @@ def apply_tables(
     if args.pull:
         wanted |= _with_pull(args.file, wanted)
     plan = _plan(args, context, wanted)
+    if built is not None:  # a project says nothing about other programs, and takes no --prune
+        plan = replace(plan, kept=[])
     changes = [step.name for step in plan.programs if step.outcome != "unchanged"]
     _show(context, plan)
     for note in dict.fromkeys(step.note for step in plan.programs if step.note):

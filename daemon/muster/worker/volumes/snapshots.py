@@ -43,6 +43,9 @@ from muster_protocol.worker.messages import DataStream
 
 COMMAND: Final = (sys.executable, "-Im", "muster.volumes")
 
+WARNING_DURATION_S: Final = 3_600.0
+"""A failure that is over stays in the status long enough for its alert."""
+
 UPKEEP_INTERVAL_S: Final = 1.0
 """How often to check the free space of an image."""
 
@@ -145,6 +148,14 @@ class Replicator:
         self._tending = trio.CancelScope()
         self._upkeep: Report | None = None
         """The newest report about the image."""
+        self._warning = ""
+        self._warning_until = 0.0
+
+    def warn(self, warning: str) -> None:
+        """Report a single failure as the volume's warning for a while, unless it has another."""
+        self._warning = warning
+        self._warning_until = self._clock.now() + WARNING_DURATION_S
+        self._publish()
 
     def follow(self, order: DataOrder | None) -> None:
         if order is None:
@@ -396,6 +407,8 @@ class Replicator:
                 fault=data.fault or upkeep.fault,
                 pruned=upkeep.pruned,
             )
+        if self._warning and self._clock.now() < self._warning_until:
+            data = replace(data, warning=data.warning or self._warning)
         self._on_change(data)
 
 

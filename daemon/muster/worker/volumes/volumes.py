@@ -472,7 +472,7 @@ class Volumes:
     async def _prepare(self, instance: OrderedInstance, begin: Begin) -> Report | None:
         """Copying the files may take hours. None: the instance has had to stop meanwhile."""
         run = instance.run
-        begin = replace(begin, takes_progress=True, task_digest=_digest_of(run.task))
+        begin = replace(begin, takes_progress=True, task_digest=_digest_of(run))
         copying = trio.CancelScope()
 
         def on_heartbeat(report: Report) -> None:
@@ -494,8 +494,14 @@ class Volumes:
     async def retain_before(self, instance: OrderedInstance, update: RunInstance) -> str:
         """With `--data-keep`, retain a snapshot before a running group replaces members. Returns
         why that has failed; "" if it has not."""
+        reason = await self._retain(instance, update)
+        if reason and (replicator := self._running.get(update.name)):
+            replicator.warn(f"a new version has started without a snapshot before it: {reason}")
+        return reason
+
+    async def _retain(self, instance: OrderedInstance, update: RunInstance) -> str:
         rules = update.data.rules if update.data else None
-        if rules is None or not any(rules.keep or ()):
+        if rules is None or not any(rules.keep or ()) or not update.marks_versions:
             return ""
         with self._clock.move_on_after(RETAIN_TIMEOUT_S):
             while not (source := instance.source):
@@ -504,7 +510,7 @@ class Volumes:
                 await self._clock.sleep(START_POLL_INTERVAL_S)
             try:
                 begin = await self.begin(update.task, rules)
-                begin = replace(begin, task_digest=_digest_of(update.task))
+                begin = replace(begin, task_digest=_digest_of(update))
                 async with started("update", self._directory(update.task), begin) as process:
                     await process.send(
                         TakeSnapshot(0, source if isinstance(source, int) else str(source))
@@ -523,10 +529,12 @@ class Volumes:
             self._running[name].follow(order)
 
 
-def _digest_of(task: Task) -> str:
+def _digest_of(run: RunInstance) -> str:
     """The version's number would not do, because each restart raises it. A new health check takes
     effect without a start."""
-    content = msgspec.msgpack.encode(replace(task, health=None), order="sorted")
+    if not run.marks_versions:
+        return ""
+    content = msgspec.msgpack.encode(replace(run.task, health=None), order="sorted")
     return hashlib.blake2b(content, digest_size=8).hexdigest()
 
 

@@ -12,6 +12,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
+from muster.compose import short_names
 from muster_protocol.access.rights import rights_of
 from muster_protocol.errors import Refused
 from muster_protocol.programs.records import (
@@ -36,6 +37,7 @@ class Project:
         self.model.answer_at(daemon)
         self.engine = engine
         environ = fake_docker(engine, saved_image([b"base", b"code"])) | {"DB_PASSWORD": "p"}
+        self.environ = environ
         self.muster = partial(muster, "--socket", str(daemon.path), environ=environ)
 
     @contextlib.contextmanager
@@ -169,3 +171,44 @@ def test_a_limited_deploy_pushes_only_where_the_image_is_pushed_already():
     assert release(one, two) == two
     with pytest.raises(Refused, match="`push`"):
         release(of_registry, one)
+
+
+@pytest.mark.parametrize(
+    ("service", "file"),
+    [
+        ("build: .", "dockerfile"),
+        ("build: .", "Containerfile"),
+        ("build: {context: sub, dockerfile: ../web.Dockerfile}", "sub/../web.Dockerfile"),
+        ("extends: {file: sub/base.yaml, service: a}, build: {target: t}", "sub/Dockerfile"),
+    ],
+)
+def test_the_dockerfile_is_found(project, service, file):
+    Path("sub").mkdir()
+    Path("sub/base.yaml").write_text("services: {a: {build: .}}")
+    Path(file).touch()
+    project.apply(f"services: {{web: {{{service}}}}}", "--build", "--yes")
+    assert f"--file={Path.cwd()}/{file} " in project.builds()[0]
+
+
+def test_the_image_of_another_builder_is_loaded(project):
+    project.environ["BUILDX_BUILDER"] = "ci"
+    project.apply("services: {web: {build: .}}", "--build", "--yes")
+    assert "--load" in project.builds()[0].split()
+
+
+@pytest.mark.parametrize("search", ["", "unqualified-search-registries = []"])
+def test_podman_searches_docker_hub_unless_it_has_a_list(project, monkeypatch, tmp_path, search):
+    monkeypatch.setattr(short_names, "SYSTEM_FILE", tmp_path / "registries.conf")
+    short_names.SYSTEM_FILE.write_text(f'{search}\n[[registry]]\nlocation = "a"')
+    podman = project.engine / "podman"
+    podman.write_text('#!/bin/sh\ncat "$CONTAINERS_REGISTRIES_CONF" >seen; exit 1')
+    podman.chmod(0o755)
+    project.environ |= {"MUSTER_ENGINE": "podman", "HOME": str(tmp_path)}
+    project.apply("services: {web: {build: .}}", "--build", code=1)
+    copy = {short_names.SEARCH_KEY: ["docker.io"], "registry": [{"location": "a"}]}
+    assert tomllib.loads(Path("seen").read_text()) == ({} if search else copy)
+
+
+def test_a_project_does_not_suggest_pruning_the_others(project):
+    project.apply("{name: other, services: {web: {build: .}}}", "--build", "--yes")
+    assert "--prune" not in project.apply("services: {web: {build: .}}", "--build", "--yes")

@@ -34,7 +34,7 @@ from muster_protocol.programs.exchange import (
     RunInstance,
     SentReplica,
 )
-from muster_protocol.programs.records import LIVE, NO_MARK, Task, VolumeVersion
+from muster_protocol.programs.records import LIVE, NO_MARK, DataRules, Task, VolumeVersion
 from muster_protocol.types import NodeId
 from muster_protocol.worker.messages import DATA_STREAMS, DataStream
 from testkit import peer_nodes
@@ -346,3 +346,19 @@ async def test_only_a_lasting_obstacle_is_a_problem_at_once(host: Host, is_lasti
         return ExitStatus(0)
 
     await host.run(live, DataOrder(to=(A,)))
+
+
+async def test_a_failed_snapshot_before_a_new_version_is_a_warning(host: Host, monkeypatch) -> None:
+    monkeypatch.setattr("muster.worker.volumes.volumes.RETAIN_TIMEOUT_S", 0.0)
+    order = DataOrder(rules=DataRules(keep=(24, 0)))
+    update = RunInstance("wiki", "0", 12, 2, host.task, data=order)
+    instance = OrderedInstance(update, lambda _: None)
+
+    async def live() -> ExitStatus:
+        assert "task_digest" not in host.asked("prepare")[0], "older hosts may get the volume"
+        assert not await host.volumes.retain_before(instance, update)
+        await host.volumes.retain_before(instance, replace(update, marks_versions=True))
+        assert "without a snapshot before it: it took" in host.reported["wiki"].warning
+        return ExitStatus(0)
+
+    assert await host.run(live, order) == (ExitStatus(0), True)
