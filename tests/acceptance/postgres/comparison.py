@@ -162,7 +162,7 @@ def speed(cluster: Cluster, peer: Peer, rounds: int) -> str:
     host = peer.common_primary()
     cluster.ledger.close()
     peer.ledger.close()
-    pgbench = f"PGPASSWORD={cluster.password} pgbench -h {host.address} -U shop"
+    pgbench = f"PGDATABASE=shop PGPASSWORD={cluster.password} pgbench -h {host.address} -U shop"
     rates: dict[int, list[float]] = {5432: [], PORT: []}
     for port in rates:
         cluster.run(f"{pgbench} -p {port} -q -i -s 4 && {pgbench} -p {port} -c 4 -T {BENCH_S}")

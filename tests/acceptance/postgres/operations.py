@@ -187,7 +187,7 @@ def replacement(cluster: Cluster) -> None:
 def backup(cluster: Cluster, size_mb: int) -> str:
     """The old hosts are gone before the new ones boot."""
     primary, other, _ = cluster.recovered()
-    pgbench = f"PGPASSWORD={cluster.password} pgbench -h {ADDRESS} -U shop"
+    pgbench = f"PGDATABASE=shop PGPASSWORD={cluster.password} pgbench -h {ADDRESS} -U shop"
     cluster.run(f"{pgbench} -q -i -I dtGp -s {-(-size_mb // MB_PER_SCALE)}")
     size = cluster.ledger.query(ADDRESS, "SELECT pg_database_size('shop')")[0]
     primary.run(f"systemd-run --unit=load sh -c '{pgbench} -n -c 2 -R 100 -T 900'")
