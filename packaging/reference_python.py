@@ -132,6 +132,7 @@ SECTIONS: Final = {
         Item("muster.ConfigFile"),
         Item("muster.Health"),
         Item("muster.DataRules", bookkeeping="use use_wall"),
+        _handle("cluster.states", "typed.states.AsyncStates"),
         _handle("cluster.signals", "typed.cluster.AsyncSignals"),
         _handle("cluster.admin", "typed.cluster.AsyncAdmin"),
     ),

@@ -31,6 +31,7 @@ TOPICS = (
     "deploy-agents",
     "agent-failures",
     "test-agents",
+    "manage-agent-data",
 )
 """The pages that continue the tutorial, with its cluster and its files."""
 

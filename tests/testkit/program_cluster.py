@@ -38,6 +38,7 @@ from muster_protocol.blobs.durable.records import BlobFile, BlobRecord
 from muster_protocol.control.methods import METHODS, InfoResult
 from muster_protocol.control.programs import PROGRAM_METHODS
 from muster_protocol.control.rollouts import ROLLOUT_METHODS
+from muster_protocol.control.states import STATE_METHODS
 from muster_protocol.effects import Effect
 from muster_protocol.errors import MusterError, Refused, RemoteError
 from muster_protocol.programs.artifacts import needs_preparation
@@ -241,7 +242,7 @@ class ProgramsDaemon:
             return failure_of(request.id, Refused("not-found", f"there is no member {wanted!r}"))
 
         daemon.answers("info", info)
-        for method in (*PROGRAM_METHODS, *ROLLOUT_METHODS, "programs.export"):
+        for method in (*PROGRAM_METHODS, *ROLLOUT_METHODS, *STATE_METHODS, "programs.export"):
             daemon.answers(method, answer)
 
     # --- the component `hosting` ------------------------------------------------------------------

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
     from muster.base.endpoints import ByteStream
     from muster.store.proposals import ChangeOutcome
-    from muster_protocol.agents.link import AgentCall
+    from muster_protocol.agents.link import AgentCall, CallOutcome
     from muster_protocol.agents.process_rights import ProcessRights
     from muster_protocol.scheduler.overview import Overview
     from muster_protocol.store.commands import Command, StoreResult
@@ -43,6 +43,12 @@ class StateStore(Protocol):
         deadline: float,
     ) -> None:
         """Propose new commands without waiting. `on_outcome` gets the outcome of each."""
+
+
+class CallAgent(Protocol):
+    """Calls an agent, wherever it runs, as `AgentCaller.call` does."""
+
+    async def __call__(self, call: AgentCall, *, deadline: float) -> CallOutcome: ...
 
 
 class LeaderView(Protocol):

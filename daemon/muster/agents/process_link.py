@@ -10,17 +10,19 @@ import functools
 import hashlib
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from math import inf
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 import trio
 
 from muster.agents.saving import RETRY_INTERVAL_S
+from muster.agents.stored.expiry import ShardExpiry
 from muster.base.notices import RateLimitedNotices
 from muster.runtime._frame_batcher import FrameBatcher
 from muster.runtime.bus import Attachment
 from muster.runtime.lines import Line
 from muster_protocol.agents import chunks, link, streams
+from muster_protocol.agents.expiry import IDLE
 from muster_protocol.agents.process_rights import ProcessRights
 from muster_protocol.agents.recent_calls import RecentCalls
 from muster_protocol.agents.state import (
@@ -40,11 +42,11 @@ from muster_protocol.errors import MusterError, OutcomeUnknown, Refused, RemoteE
 from muster_protocol.programs.agent_names import instance_of, key_in, key_of, shard_of
 from muster_protocol.programs.records import BEFORE, CODE, STATES, entries_of
 from muster_protocol.signals import signal as signals
-from muster_protocol.store.commands import Done, Get, KeyValue, List, Put, StoreResult
+from muster_protocol.store.commands import Delete, Done, Get, KeyValue, List, Put, StoreResult
 from muster_protocol.types import Scope, Severity
 
 if TYPE_CHECKING:
-    from muster.agents.ports import CallerContext
+    from muster.agents.ports import CallAgent, CallerContext
     from muster.agents.saving import OnSaved, StateWriter
     from muster.agents.store_client import StoreClient
     from muster.base.world import Clock
@@ -61,12 +63,6 @@ AskShared = Callable[[link.AgentCall, ProcessRights], Awaitable[Any]]
 async def no_shared_data(call: link.AgentCall, _process: ProcessRights) -> Any:
     """For tests, and for a node that serves no users."""
     raise Refused("unsupported", f"nothing here answers {call.action}")
-
-
-class CallAgent(Protocol):
-    """`AgentCaller.call`."""
-
-    async def __call__(self, call: link.AgentCall, *, deadline: float) -> link.CallOutcome: ...
 
 
 class ProcessServices(NamedTuple):
@@ -138,6 +134,8 @@ class AgentProcessLink:
         self._line = _MeasuredLine(sender, self._clock, services.recent)
         self._attached: dict[int, Attachment] = {}
         """The signals of each agent, by epoch."""
+        self._expiries: dict[int, trio.CancelScope] = {}
+        """The tasks that expire the agents of shards, by epoch."""
         self._outgoing_calls: dict[tuple[str, int], trio.CancelScope] = {}
         """The calls that agents of this process make, by session and request."""
         start = nursery.start_soon
@@ -223,6 +221,8 @@ class AgentProcessLink:
         """The connection has ended."""
         for attachment in self._attached.values():
             attachment.close()
+        for scope in self._expiries.values():
+            scope.cancel()
         for name in [name for name, line in self._agents.items() if line is self._line]:
             del self._agents[name]
         self._node.process_tokens.pop(self._blob_token, None)
@@ -256,6 +256,13 @@ class AgentProcessLink:
         self._attach(message)
         if message.lists:
             self._nursery.start_soon(self._send_due_times, message)
+        if message.expire_after_s and message.epoch not in self._expiries:
+            scope = self._expiries[message.epoch] = trio.CancelScope()
+            self._nursery.start_soon(self._expire_agents, message, scope)
+
+    async def _expire_agents(self, shard: link.OpenShard, scope: trio.CancelScope) -> None:
+        with scope:
+            await ShardExpiry(self._node, self._store, shard, self._sender.add).run(self._notices)
 
     def _attach(self, opened: link.OpenAgent | link.OpenShard) -> None:
         if opened.patterns and opened.epoch not in self._attached:
@@ -294,6 +301,8 @@ class AgentProcessLink:
 
     def _close(self, message: link.CloseAgent) -> None:
         self._save_revisions.pop(message.epoch, None)
+        if (scope := self._expiries.pop(message.epoch, None)) is not None:
+            scope.cancel()
         attachment = self._attached.pop(message.epoch, None)
         if attachment is not None:
             attachment.close()
@@ -358,6 +367,9 @@ class AgentProcessLink:
             more = page.more
             after = page.entries[-1].key if page.entries else ""
         self._sender.add(link.ShardOpened(shard.agent, shard.epoch, due))
+        # This version does not record reads, so a later one must not trust the earlier marks.
+        if after and not shard.expire_after_s and await self._read(IDLE + shard.agent):
+            await self._submit_with_retry(Delete(IDLE + shard.agent))
 
     def _saved_apart(self, apart: Apart, write: link.SaveState, written: link.StateSaved) -> None:
         """The store has the state of an agent that ran on in a partition. Publish a signal, once
@@ -395,7 +407,7 @@ class AgentProcessLink:
         result = await self._submit_with_retry(Get(key))
         return result.entry if isinstance(result, Done) else None
 
-    async def _submit_with_retry(self, operation: Get | List | Put) -> StoreResult:
+    async def _submit_with_retry(self, operation: Get | List | Put | Delete) -> StoreResult:
         """Retry a request to the store until it succeeds: there may be no quorum now."""
         while True:
             try:

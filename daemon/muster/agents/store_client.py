@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from muster_protocol.base import features
 from muster_protocol.errors import Refused
-from muster_protocol.store.commands import Command, Get, List, Put, StoreResult
+from muster_protocol.store.commands import Command, Operation, StoreResult, is_read
 
 if TYPE_CHECKING:
     from muster.agents.ports import CallerContext, StateStore
@@ -34,13 +34,13 @@ class StoreClient:
         is_applied = replica is not None and feature.in_cluster(replica.version)
         return is_applied or feature.in_cluster(self._node.cluster_version())
 
-    async def submit(self, operation: Get | List | Put) -> StoreResult:
+    async def submit(self, operation: Operation) -> StoreResult:
         """Errors: as `ConsistencyManager.submit`."""
         store = self.current()
         clock = self._node.clock
         command = Command(
             session=self._node.entropy.token_bytes(16).hex(),
-            request=int(isinstance(operation, Put)),
+            request=int(not is_read(operation)),
             since=store.revision(),
             wall=clock.wall(),
             operation=operation,

@@ -46,6 +46,7 @@ from muster.client.target import Target
 from muster.client.typed.cluster import AsyncAdmin, AsyncCluster, AsyncSignals
 from muster.client.typed.programs import AsyncPrograms
 from muster.client.typed.shared import AsyncShared
+from muster.client.typed.states import AsyncStates
 from muster.client.typed.store import AsyncKv
 from muster_protocol.agents.link import CALL_S
 from muster_protocol.control.connection import (
@@ -172,6 +173,8 @@ class AsyncClient(AsyncCluster):
         """Sets, counters, values and maps (CRDTs) that stay writable without a quorum."""
         self.programs = AsyncPrograms(self)
         """Run, stop, move and inspect programs."""
+        self.states = AsyncStates(self)
+        """Sizes, export, import and migration of keyed agents."""
         self.signals = AsyncSignals(self)
         """Publish signals, and listen to them."""
         self.admin = AsyncAdmin(self)

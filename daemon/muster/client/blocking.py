@@ -21,6 +21,7 @@ from muster.client.calls import TIMEOUT_S, Call, Identity, Seen
 from muster.client.errors import LeaseLost, Unreachable, error_of
 from muster.client.typed.blocking.cluster import Admin, Cluster, Signals
 from muster.client.typed.blocking.programs import Programs
+from muster.client.typed.blocking.states import States
 from muster.client.typed.blocking.store import Kv
 
 if TYPE_CHECKING:
@@ -91,6 +92,8 @@ class Client(BaseClient, Cluster):
         """The linearizable key-value store: `get`, `put`, `list`, `watch`, `transact` and more."""
         self.programs = Programs(self)
         """Run, stop, move and inspect programs."""
+        self.states = States(self)
+        """Sizes, export, import and migration of keyed agents."""
         self.signals = Signals(self)
         """Publish signals, and listen to them."""
         self.admin = Admin(self)

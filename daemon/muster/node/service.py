@@ -16,6 +16,7 @@ from muster.access.handlers.grants import AccessHandlers
 from muster.agents.handlers.calls import AgentHandlers
 from muster.agents.handlers.queues import QueueHandlers
 from muster.agents.handlers.states import StateHandlers
+from muster.agents.handlers.stored_tasks import finish_tasks
 from muster.agents.handlers.variables import VariableHandlers
 from muster.backups.handlers.backups import BackupHandlers
 from muster.backups.handlers.one_program import RestoreHandlers
@@ -99,6 +100,7 @@ async def serve_host(
             nursery.start_soon(node.loop_lag.run)
             nursery.start_soon(BackupHandlers(node.ports, audit).serve_members)
             nursery.start_soon(relay_execs, node.ports)
+            nursery.start_soon(finish_tasks, node.ports)
             control = _control_server(node, audit, nursery, feed, reload, connections_max)
             if listener is not None:
                 pages_server = HttpServer(

@@ -73,6 +73,7 @@ from muster.runtime.triggers import Every as Every
 from muster.runtime.triggers import Target, Targets
 from muster.runtime.unlisted import unlist as unlist
 from muster_protocol.agents.entries import TooLarge
+from muster_protocol.agents.expiry import checked_expiry_s
 from muster_protocol.agents.method_calls import ACTION_ATTRIBUTE
 from muster_protocol.agents.values import as_sent
 from muster_protocol.base.wire.framing import encode
@@ -213,7 +214,12 @@ class Agent(Acting):
     """The `Skill` bundles whose actions and routes the agent also has."""
     keyed: bool = False
     """Set this to True for one agent per key, each with its own state. The first call to
-    `cluster.agent("cart", "anna")` creates that agent."""
+    `cluster.agent("cart", "anna")` creates that agent. With the class keyword `expire_after_s`, as
+    in `class Cart(muster.Agent, expire_after_s=86_400)`, an agent is deleted when it has been idle
+    for so long, and has no planned action."""
+    own_expiry_s: float = 0.0
+    """The class keyword `expire_after_s`, for the runtime; 0 for never. As an attribute, it would
+    delete the data of existing classes that use this name for something else."""
     async_actions_max: int = ACTIONS_MAX
     """How many `async` actions of this agent run at a time: 1 to 1,024, by default 64. Each key and
     each instance has so many. Further calls and planned actions wait. One that a signal or a
@@ -227,10 +233,12 @@ class Agent(Acting):
     exclusive_actions: ClassVar[frozenset[str]] = frozenset()
     """The names of its turns."""
 
-    def __init_subclass__(cls, **options: Any) -> None:
+    def __init_subclass__(cls, *, expire_after_s: float | None = None, **options: Any) -> None:
         """Take the actions and the type of the state from the body of the class. Errors:
         UsageError."""
         super().__init_subclass__(**options)
+        if expire_after_s is not None:
+            cls.own_expiry_s = checked_expiry_s(cls.__name__, expire_after_s, is_keyed=cls.keyed)
         nested = {name: value for name, value in vars(cls).items() if isinstance(value, type)}
         frame = sys._getframe(1)  # noqa: SLF001 (documented)
         names = {**frame.f_globals, **frame.f_locals, **nested}

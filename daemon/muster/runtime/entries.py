@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import heapq
 import logging
 from collections.abc import Callable, Iterator, MutableMapping
 from typing import Any
@@ -23,7 +24,7 @@ from msgspec.msgpack import decode
 
 from muster.runtime import _constraints
 from muster_protocol.agents import unknown_fields
-from muster_protocol.agents.entries import Entries
+from muster_protocol.agents.entries import BULK_MAX, Entries, TooLarge
 from muster_protocol.base.wire.framing import encode, encoded
 from muster_protocol.errors import Refused, UsageError
 from muster_protocol.programs.agent_names import check_key
@@ -124,15 +125,36 @@ class AgentEntries(MutableMapping[str, Any]):
     def _migrated(self, key: str) -> bytes:
         """The entry, converted by `migrate` if it does not fit. Errors: KeyError, Refused."""
         stored = self.encoded[key]
-        if self.migrate is None:
+        if self.migrate is None or not self._needs_migration(stored):
             return stored
-        with contextlib.suppress(msgspec.ValidationError):
-            if not self._unknown_field(stored):
-                return stored
         try:
             return encoded(self.migrate(decode(stored)), "its result")
         except Exception as error:  # a KeyError of the user's code would look like a missing entry
             raise Refused("failed", f"migrate_entry of the entry {key}: {error!r}") from error
+
+    def convert_after(self, after: str) -> str | None:
+        """Store the next entries as `migrate` converts them, as many as one event may change.
+        Returns the last key that is done, or None at the end. Errors: Refused, UnreadableEntry."""
+        keys = heapq.nsmallest(BULK_MAX, (key for key in self if key > after))
+        try:
+            for key in keys:
+                value = self[key]
+                if self._needs_migration(self.encoded[key]):
+                    self[key] = value
+                after = key
+        except TooLarge:
+            if after < keys[0]:
+                raise
+            return after
+        finally:
+            self.end_action()
+        return after if len(keys) == BULK_MAX else None
+
+    def _needs_migration(self, stored: bytes) -> bool:
+        try:
+            return self.migrate is not None and bool(self._unknown_field(stored))
+        except msgspec.ValidationError:
+            return True
 
     def _with_unknown_fields(self, key: str, stored: bytes, data: bytes) -> bytes:
         """The new value `data`, with the fields of `stored` that it lacks. Errors: Refused."""

@@ -9,10 +9,13 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, cast
 
 from muster.client._steps import Step
+from muster.client.typed.blocking.programs import Programs
 from muster.client.typed.blocking.queue import Queue
+from muster.client.typed.blocking.states import States
 from muster.runtime.agent import Agent
 from muster.testing._background import Background
 from muster.testing._handles import BlockingAgentOf, BlockingVariableOf
+from muster.testing._requests import BlockingRequests
 from muster.testing._time import VirtualClock
 from muster_protocol.agents.link import CALL_S
 from muster_protocol.effects import Emit
@@ -37,6 +40,11 @@ class BlockingCluster:
         """The simulated clock, with `now()` and `wall()`."""
         self.emitted: list[Signal] = cluster.emitted
         """The signals that the agents have published."""
+        requests: Any = BlockingRequests(cluster._ask, background)
+        self.states = States(requests)
+        """Sizes, export, import and migration of keyed agents."""
+        self.programs = Programs(requests)
+        """Only `agents`, `stop`, `start` and `remove` work here."""
 
     @property
     def deaths(self) -> int:
@@ -78,6 +86,10 @@ class BlockingCluster:
     def replace(self, *agents: type[Agent], **named: type[Agent]) -> None:
         """Deploy new versions, as `muster run --replace` does."""
         self._background.call(functools.partial(self._cluster.replace, *agents, **named))
+
+    def set_quota(self, name: str, quota_bytes: int) -> None:
+        """Limit the states and entries of a program, as `muster run --quota` does."""
+        self._background.call(functools.partial(self._cluster.set_quota, name, quota_bytes))
 
     def kill_host(self) -> None:
         """Kill the host now."""

@@ -27,7 +27,9 @@ from muster.client.agents import answer
 from muster.client.bursts import Age, Bursts
 from muster.client.errors import error_of
 from muster.client.typed.cluster import AsyncCluster
+from muster.client.typed.programs import AsyncPrograms
 from muster.client.typed.queue import AsyncQueue
+from muster.client.typed.states import AsyncStates
 from muster.control.requests import failure_of
 from muster.runtime.agent import Agent
 from muster.runtime.bus import Bus
@@ -37,6 +39,7 @@ from muster.runtime.resources import loaded, resources_of, with_values
 from muster.testing._blocking import BlockingCluster
 from muster.testing._handles import AgentOf, Jobs, VariableOf
 from muster.testing._leftovers import Leftovers
+from muster.testing._requests import AsyncRequests, LoneDaemon
 from muster.testing._scenario import Scenario, in_scenario
 from muster.testing._time import CallerClock
 from muster.testing.harness import TESTER
@@ -50,6 +53,7 @@ from muster_protocol.effects import Emit
 from muster_protocol.errors import MusterError, OutcomeUnknown, Refused, UsageError, first_of
 from muster_protocol.programs import records
 from muster_protocol.programs.agent_names import SHARDS, full_name, held_name, with_key
+from muster_protocol.scheduler.stored import no_program
 from muster_protocol.signals import signal as signals
 from muster_protocol.store.commands import Done, Get
 
@@ -139,6 +143,14 @@ class Cluster(Scenario):
         """How many hosts have died."""
         self._classes = _by_name(agents) | named
         self._dies_in: str | None = None
+        self._stopped: set[str] = set()
+        self._quotas: dict[str, int] = {}
+        requests: Any = AsyncRequests(self._ask)
+        self.states = AsyncStates(requests)
+        """Sizes, export, import and migration of keyed agents, as with a real client."""
+        self.programs = AsyncPrograms(requests)
+        """Only `agents`, `stop`, `start` and `remove` work here. The last three restart the other
+        agents, as `replace` does."""
 
     def __enter__(self) -> BlockingCluster:
         background = self._start_background()
@@ -165,6 +177,7 @@ class Cluster(Scenario):
         clock = CallerClock(self._pace)
         node = LoneNode(clock, self._entropy, self._bus, self._store, connections.receive)
         self._caller = AgentCaller(node)
+        self._daemon = LoneDaemon(node, self._caller, self._set_wanted)
         self._bursts = Bursts(TrioBackend(self.clock))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._caller.serve)
@@ -188,6 +201,7 @@ class Cluster(Scenario):
             self._agents = RunningAgents(self.clock)
             self._pace.slots = self._agents.ports.slots
             self._has_ended = trio.Event()
+            self._must_end = trio.Event()
             self._agents.ports.note = self._event_begins
             self._agents.ports.action_begins = self._begins
             self._agents.ports.node = NODE
@@ -216,10 +230,21 @@ class Cluster(Scenario):
             if values:  # each host loads its resources again, also those that it keeps in a module
                 self._leftovers = Leftovers(self._classes.values())
             for name, kind in self._classes.items():
-                self._store.put(records.PROGRAMS + name, _program(kind))
+                self._declare(name)
+                if name in self._stopped:
+                    continue
                 for slot in range(SHARDS if kind.keyed else 1):
                     agents.start_soon(self._run_agent, name, kind, str(slot), values.get(name, {}))
+            await self._must_end.wait()  # all programs may be stopped
         await trio.testing.wait_all_tasks_blocked()  # the last answers leave
+
+    def _declare(self, name: str) -> None:
+        program = replace(
+            _program(self._classes[name]),
+            is_wanted=name not in self._stopped,
+            quota_bytes=self._quotas.get(name, 0),
+        )
+        self._store.put(records.PROGRAMS + name, program)
 
     async def _run_agent(
         self, name: str, kind: type[Agent], slot: str, resources: dict[str, Any]
@@ -305,7 +330,39 @@ class Cluster(Scenario):
             if not kind.keyed:
                 self._state(kind, name)
         self._classes |= new
+        self._stopped -= new.keys()
+        await self._restart_agents()
+
+    @in_scenario
+    async def set_quota(self, name: str, quota_bytes: int) -> None:
+        """Limit the states and entries of a program, as `muster run --quota` does. 0 lifts it."""
+        if name not in self._classes or type(quota_bytes) is not int or quota_bytes < 0:
+            raise UsageError("a quota needs the name of a program, and a whole number of bytes")
+        self._quotas[name] = quota_bytes
+        self._declare(name)
+
+    @in_scenario
+    async def _ask(self, method: str, fields: dict[str, Any]) -> Any:
+        with _as_client_errors():
+            return await self._daemon.ask(method, fields)
+
+    async def _set_wanted(self, name: str, is_wanted: bool | None) -> None:
+        """Start or stop a program. With None, it is stopped and forgotten."""
+        if name not in self._classes:
+            raise no_program(name)
+        self._stopped = self._stopped - {name} if is_wanted else self._stopped | {name}
+        self._declare(name)
+        await self._restart_agents()
+        if not is_wanted:
+            for entry in self._store.applied.entries(records.ALLOCATIONS + name):
+                self._store.put(entry.key, records.Allocation())
+        if is_wanted is None:
+            del self._classes[name]
+            self._quotas.pop(name, None)
+
+    async def _restart_agents(self) -> None:
         self._is_stopping = True
+        self._must_end.set()
         for epoch in self._agents.runs:
             self._agents.stop(epoch)
         await self._has_ended.wait()

@@ -19,7 +19,13 @@ from muster_protocol.effects import Notify
 from muster_protocol.membership.member import MemberView
 from muster_protocol.programs import records
 from muster_protocol.scheduler.overview import Overview
-from muster_protocol.store.commands import Command, Get, List, Put, StoreResult, Transaction
+from muster_protocol.store.commands import (
+    Command,
+    Put,
+    StoreResult,
+    Transaction,
+    is_read,
+)
 from muster_protocol.store.quorum import QuorumVerdict, Standing
 from muster_protocol.store.registry import Registry
 from muster_protocol.store.versions import NEWEST
@@ -58,8 +64,9 @@ class MemoryStore:
 
     async def submit(self, command: Command, **_: Any) -> StoreResult:
         """Read or change keys."""
-        is_read = isinstance(command.operation, Get | List)
-        return self.applied.read(command.operation) if is_read else self.applied.apply(command)
+        if is_read(command.operation):
+            return self.applied.read(command.operation)
+        return self.applied.apply(command)
 
     def begin_commands(
         self,

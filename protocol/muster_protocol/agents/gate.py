@@ -106,6 +106,8 @@ class Gate:
         """The number of the newest save."""
         self._is_saving = False
         self._is_dirty = must_save
+        self.has_saved_code = not must_save
+        """The store has the state as the present code has converted it."""
         self._is_alone = False
         self.is_paused = False
         """No save begins meanwhile (`agents.linger`)."""
@@ -217,6 +219,11 @@ class Gate:
         has_more = self._newest.state or self._newest.timers or self._is_deleted
         return self._revision > 0 and not has_more
 
+    def save_anew(self, *, wall: float) -> tuple[Any, ...]:
+        """Save the agent although nothing has changed. All outputs wait for that."""
+        self._is_dirty = True
+        return self.save(wall=wall)
+
     def rest(self, *, wall: float, is_over: bool) -> tuple[Any, ...]:
         """An agent with a key goes to sleep, and all is saved. If its old answers take more space
         than its state, save it once more without them. `is_over`: nobody retries a call to it any
@@ -242,6 +249,7 @@ class Gate:
         self._saved = self._being_saved
         self._revision = revision
         self._is_saving = False
+        self.has_saved_code = True
         self._entries.saved()
         released = []
         while self._held and self._held[0].save <= self._number:

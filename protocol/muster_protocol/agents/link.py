@@ -284,12 +284,24 @@ class AgentOpened(msgspec.Struct, frozen=True, array_like=True, tag=7):
 class OpenShard(msgspec.Struct, frozen=True, array_like=True, tag=15):
     """A shard of a class with keys (`agent_names`) starts here, or has a new connection. Send the
     calls to all of its agents. `patterns`: of the signals that they want, each with the key of one
-    agent in its data. `lists`: also send a `ShardOpened`."""
+    agent in its data. `lists`: also send a `ShardOpened`. `expire_after_s`: send `ExpireAgents` for
+    those that have been idle for so long; 0 for never."""
 
     agent: AgentName
     epoch: UInt
     patterns: tuple[str, ...] = ()
     lists: bool = False
+    expire_after_s: Seconds = 0.0
+
+
+class ExpireAgents(msgspec.Struct, frozen=True, array_like=True, tag=20):
+    """For a shard whose agents expire (`agents.expiry`). `marked`: the revision of its newest mark.
+    `revisions`: delete the agents with these keys, if they sleep and still have this revision."""
+
+    agent: AgentName
+    epoch: UInt
+    marked: UInt
+    revisions: dict[str, UInt] = {}
 
 
 class ShardOpened(msgspec.Struct, frozen=True, array_like=True, tag=16):
@@ -373,7 +385,7 @@ class SignalForAgent(msgspec.Struct, frozen=True, array_like=True, tag=12):
     signal: bytes
 
 
-ToAgent = ShardOpened | EntriesOpened | AgentOpened | StateSaved | SignalForAgent
+ToAgent = ShardOpened | EntriesOpened | AgentOpened | StateSaved | SignalForAgent | ExpireAgents
 """The messages of the daemon about one agent, or one shard."""
 
 Message = (
@@ -396,6 +408,7 @@ Message = (
     | CancelCall
     | EntriesOpened
     | ProcessScope
+    | ExpireAgents
 )
 
 FRAMES: Final[Decoder[tuple[Message, ...]]] = Decoder(tuple[Message, ...])

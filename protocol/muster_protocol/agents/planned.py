@@ -50,6 +50,10 @@ FORGET: Final = "muster.forget"
 RESET: Final = "muster.reset"
 """A call that every agent answers: an operator lets it begin with a new state."""
 
+MIGRATE: Final = "muster.migrate"
+"""A call that every agent answers if it runs the given `code`: it converts some of its entries with
+keys `after` the given one. It returns the key after which to go on, or None."""
+
 BACKOFF_FIRST_S: Final = 1.0
 BACKOFF_MAX_S: Final = 3_600.0
 """The backoff after the first failure. It doubles with each further one, up to an hour: by then, an

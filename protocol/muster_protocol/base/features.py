@@ -88,6 +88,8 @@ FRONTS = Feature("`muster ingress enable --everywhere`", 7, 7)
 HELD_LISTS = Feature("the ingress and DNS keep their last answers without a leader", 7, 7)
 SNAPSHOT_FILES = Feature("`muster data snapshot`, `ls` and `cp`", 7, 7)
 POSTGRES = Feature("`muster postgres`", 7, 7)
+QUOTAS = Feature("`--quota`, and deployments in a full store", 7)
+LIFE_CYCLE = Feature("sizes, expiry, export and migration of agents; removals that resume", 7)
 KEEPERS = Feature("keepers, `muster failover pause`, and a time in `cluster.failover`", 7, 7)
 
 STOP_REQUESTS = Feature("asking the leader whether a node may stop", peer_version=1)

@@ -35,6 +35,7 @@ from muster_protocol.control.routes import ROUTE_METHODS
 from muster_protocol.control.shared import SHARED_METHODS
 from muster_protocol.control.signals import SIGNAL_METHODS
 from muster_protocol.control.signals import SignalItem as SignalItem
+from muster_protocol.control.states import STATE_METHODS
 from muster_protocol.control.store import LOCK_METHODS, STORE_METHODS, TRANSACTION_METHODS
 from muster_protocol.control.topology import TopologyResult
 from muster_protocol.control.variables import VARIABLE_METHODS
@@ -712,6 +713,7 @@ METHODS: Final[Mapping[str, Method]] = {
     **QUEUE_METHODS,
     **SHARED_METHODS,
     **SIGNAL_METHODS,
+    **STATE_METHODS,
     **STORE_METHODS,
     **TRANSACTION_METHODS,
 }

@@ -373,12 +373,17 @@ class CallResult(Result, frozen=True, kw_only=True):
 
 class AgentRow(Result, frozen=True, kw_only=True):
     """An agent with a key. `wall`: when it was last saved. `size`: its bytes, with all that is
-    planned. `trouble`: the problem, if a planned action has failed."""
+    planned. `trouble`: the problem, if a planned action has failed. `stored_bytes`: what it takes
+    of the store with its `entries`; both are None before cluster version 7. `is_outdated`: other
+    code than the present one has saved its state."""
 
     key: str
     wall: float
     size: int
     trouble: str = ""
+    entries: int | None = None
+    stored_bytes: int | None = None
+    is_outdated: bool = False
 
 
 class AgentsResult(Result, frozen=True, kw_only=True):

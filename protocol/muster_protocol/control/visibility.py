@@ -22,6 +22,7 @@ from muster_protocol.control.methods import EventItem, StatusResult
 from muster_protocol.control.rollouts import HistoryResult
 from muster_protocol.control.routes import RoutesResult
 from muster_protocol.control.signals import SignalItem
+from muster_protocol.control.states import UsageResult
 from muster_protocol.control.store import KvWatchItem, LocksResult
 from muster_protocol.control.variables import VariablesResult
 from muster_protocol.limits import CALL_BYTES_MAX
@@ -31,7 +32,7 @@ HIDDEN: Final = "(hidden)"
 OUTSIDE: Final = "a problem outside your grants"
 
 PROGRAM_PROBLEMS: Final = (
-    *("program", "data", "rollout", "moved", "target", "image"),
+    *("program", "data", "rollout", "moved", "target", "image", "quota"),
     *("route", "certificate", "blobs", "database", "standby", "patroni"),
 )
 """The keys of these problems name a program after their colon."""
@@ -220,6 +221,7 @@ _FILTERS: Final[Mapping[type[Result], Callable[[Any, Rights], Result | None]]] =
     p.BalanceResult: _balance,
     p.DataResult: _listed_programs,
     p.NamesResult: _listed_programs,
+    UsageResult: _listed_programs,
     RoutesResult: _routes,
     VariablesResult: _variables,
     StatusResult: _status,

@@ -125,6 +125,8 @@ SECTIONS: Final[Mapping[str, tuple[Option, ...]]] = {
                help="CPU limit in cores, such as 0.5"),
         Option("gpus", "task.needs", "gpus", "N", needs=f.MODELS,
                help="reserve N GPUs for each instance, and list them in $CUDA_VISIBLE_DEVICES"),
+        Option("quota", "program.quota_bytes", "size", "SIZE", needs=f.QUOTAS,
+               help="limit the saved states and entries of an agent's program, such as 100M"),
     ),
     "placement and failover": (
         Option("replicas", "program.replicas", "instances", "N", takes_float=True,

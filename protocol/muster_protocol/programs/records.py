@@ -29,6 +29,8 @@ also one that does not know them.
     undo/NAME            the `Program` of that version
     withdrawn/NAME       after the rollback of a keyed class: the version in `undo`, which it left
     apart/AGENT          its state on a host without the quorum (`agents.state.Apart`)
+    idle/NAME/SLOT       how long the agents of a shard have been idle (`agents.expiry`)
+    tasks/NAME           a removal, reset or rollback that the cluster has yet to finish
     data/NAME            the newest replica of a program's volume, written by the leader alone
     removed/DIGEST       `RemovedVolume`: the hosts with a removed program's newest data
     routes               the program that last claimed a route; see `routes.LAST_CLAIM`
@@ -601,6 +603,8 @@ class Program(Record, frozen=True, kw_only=True):
     """The version with which a user has last restarted each member."""
     secret_origins: dict[str, str] = {}
     """For each secret of a group that is older than `secrets_id`: the id that it came with."""
+    quota_bytes: UInt = 0
+    """The states and entries of its agents may take so much of the store. 0: there is no quota."""
 
     def secret_origin(self, file: str) -> str:
         """An id that changes with the content of this secret."""

@@ -36,6 +36,9 @@ ENVELOPE_BYTES: Final = 256
 BULK_CHANGES_MAX: Final = 2_000
 """Values and ranges of a `BulkTransaction` together. A voter applies so many in about 10 ms."""
 
+PURGE_KEYS_MAX: Final = 5_000
+"""The keys that one `Purge` deletes. A voter needs about 10 ms for so many."""
+
 Key = Annotated[str, msgspec.Meta(min_length=1, max_length=KEY_BYTES_MAX)]
 Value = Annotated[bytes, msgspec.Meta(max_length=VALUE_BYTES_MAX)]
 SessionId = Annotated[str, msgspec.Meta(min_length=32, max_length=32)]
@@ -174,6 +177,27 @@ class BulkTransaction(msgspec.Struct, frozen=True, array_like=True, gc=False, ta
         return [self.state, *(Put(key, value) if value else Delete(key) for key, value in keys)]
 
 
+class Purge(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=11):
+    """Delete the first `PURGE_KEYS_MAX` keys with these prefixes, in their order. They are records
+    of programs, which nobody can watch. If a condition fails, the result is a `Conflict`."""
+
+    conditions: Annotated[tuple[Condition, ...], msgspec.Meta(max_length=TRANSACTION_MAX)]
+    prefixes: Annotated[tuple[Key, ...], msgspec.Meta(max_length=TRANSACTION_MAX)]
+
+
+class Summarize(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=12):
+    """Read the summaries of the agents whose full names start with `prefix` and come after `after`,
+    in order."""
+
+    prefix: Key
+    after: Annotated[str, msgspec.Meta(max_length=KEY_BYTES_MAX)] = ""
+    limit: Annotated[int, msgspec.Meta(ge=1, le=LIST_KEYS_MAX)] = LIST_KEYS_MAX
+
+
+class Measure(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=13):
+    """Read how much of the store each program takes."""
+
+
 Operation = (
     Put
     | Get
@@ -185,6 +209,9 @@ Operation = (
     | Renew
     | EndLease
     | BulkTransaction
+    | Purge
+    | Summarize
+    | Measure
 )
 """A leader proposes a new kind only if `versions` says that every member knows it."""
 
@@ -294,7 +321,47 @@ class Rejected(msgspec.Struct, frozen=True, tag="rejected"):
     """The command is valid, but the store has no capacity for it."""
 
 
-StoreResult = Done | Deleted | Transacted | Conflict | NotFound | Expired | Rejected
+class AgentSummary(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """An agent without its data. `revision`, `wall`, `code`: of its last save. `timers`: encoded;
+    b"" if it has none. `stored_bytes`: what its state and its `entries` take of the store."""
+
+    agent: str
+    revision: int
+    wall: float
+    code: str
+    state_bytes: int
+    timers: bytes
+    entries: int
+    stored_bytes: int
+
+    @property
+    def is_blank(self) -> bool:
+        """An agent with a key is as new, and only remembers its replies for a while."""
+        return not (self.state_bytes or self.timers)
+
+
+class Summarized(msgspec.Struct, frozen=True, tag="summarized"):
+    """One page of summaries. `more`: whether other agents have that prefix."""
+
+    revision: int
+    agents: tuple[AgentSummary, ...]
+    more: bool
+
+
+class Measured(msgspec.Struct, frozen=True, tag="measured"):
+    """The bytes of the store, and by program. `undeclared`: those with data, but no record."""
+
+    revision: int
+    store_bytes: int
+    store_bytes_max: int
+    programs: dict[str, int]
+    quotas: dict[str, int]
+    undeclared: tuple[str, ...]
+
+
+StoreResult = (
+    Done | Deleted | Transacted | Conflict | NotFound | Expired | Rejected | Summarized | Measured
+)
 
 
 class _Heading(msgspec.Struct, frozen=True, array_like=True):
@@ -390,29 +457,34 @@ def _check_encoded_size(operation: Operation, entry_bytes_max: int) -> None:
         raise UsageError(f"the keys and values are larger than {bytes_max} bytes together")
 
 
+_WITH_OWN_RESULT: Final = frozenset(
+    (DeletePrefix, Transaction, BulkTransaction, EndLease, Purge, Summarize, Measure)
+)
+
+
 def is_result_of(result: StoreResult, operation: Operation) -> bool:
     """Whether `operation` can have this result. Another node may have committed it with a version
     that we do not know."""
     if isinstance(result, Deleted):
-        return isinstance(operation, DeletePrefix | EndLease)
+        return isinstance(operation, DeletePrefix | EndLease | Purge)
     if isinstance(result, Transacted):
         return isinstance(operation, Transaction | BulkTransaction)
     if isinstance(result, Done):
         returns_no_entry = isinstance(operation, List | Raise)
-        has_own_result = isinstance(
-            operation, DeletePrefix | Transaction | BulkTransaction | EndLease
-        )
+        has_own_result = type(operation) in _WITH_OWN_RESULT
         return (result.entry is None) == returns_no_entry and not has_own_result
-    return True
+    if isinstance(result, Summarized):
+        return isinstance(operation, Summarize)
+    return isinstance(operation, Measure) or not isinstance(result, Measured)
 
 
-_READS: Final = (Get, List, Renew)
-"""Made once, because every change is compared with them."""
+READS: Final = frozenset((Get, List, Renew, Summarize, Measure))
+"""The operations that change nothing."""
 
 
 def is_read(operation: Operation) -> bool:
     """Whether the operation changes nothing, so that it is safe to retry."""
-    return type(operation) in _READS
+    return type(operation) in READS
 
 
 def checked_command(command: Command) -> tuple[Command, bytes]:

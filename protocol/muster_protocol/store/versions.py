@@ -43,6 +43,9 @@ REQUIRED: Final[Mapping[type, features.Feature]] = {
     commands.Renew: features.TRANSACTIONS,
     commands.EndLease: features.TRANSACTIONS,
     commands.BulkTransaction: features.BULK_SAVES,
+    commands.Purge: features.LIFE_CYCLE,
+    commands.Summarize: features.LIFE_CYCLE,
+    commands.Measure: features.LIFE_CYCLE,
 }
 """The feature that added each operation, without those of version 0. The leader checks separately,
 before it proposes `Raise`, that all members know it."""

@@ -64,7 +64,7 @@ class StoreModel:
     def apply(self, command: commands.Command) -> None:
         """Apply the next command of the log."""
         operation = command.operation
-        if isinstance(operation, commands.Get | commands.List | commands.Renew):
+        if commands.is_read(operation):
             return
         if command.request <= self._newest_request.get(command.session, -1):
             return
@@ -76,7 +76,7 @@ class StoreModel:
         elif isinstance(operation, commands.EndLease):
             self._end_lease(operation)
         elif not isinstance(operation, commands.Raise):
-            assert not isinstance(operation, commands.BulkTransaction), "no workload sends one"
+            assert isinstance(operation, commands.Put | commands.Delete), "no workload sends others"
             self._change(operation)
 
     def _delete_prefix(self, operation: commands.DeletePrefix) -> None:

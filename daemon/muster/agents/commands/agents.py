@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import functools
 import json
 import shlex
-import time
 from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
+from muster.agents.commands.classes import VERBS, add_verbs, date
 from muster.control.cli import render
 from muster.control.cli.context import Command, Context, Exit, parse_json
 from muster.control.cli.parser import Parser, Verbs, pair
@@ -20,7 +19,7 @@ from muster_protocol.units import short_size
 if TYPE_CHECKING:
     import argparse
 
-    from muster_protocol.control.programs import AgentsResult, CallResult, PlannedRow, StateResult
+    from muster_protocol.control.programs import CallResult, PlannedRow, StateResult
 
 AN_AGENT: Final = "an agent: counter, counter/2 for one of its instances, cart/anna for a key"
 
@@ -184,9 +183,13 @@ muster state show orders --steps    # what is planned, and what has failed
 muster state retry orders           # retries all planned actions that have failed
 muster state forget orders ID       # ... or gives it up
 muster state entries cart/anna 2026/ # its entries whose keys begin so
+muster state list                   # what each program takes of the store
 muster state list cart              # the agents of a class with keys
 muster state list orders --failed   # ... of which something has failed
 muster state reset cart/anna        # deletes the state of one of them
+muster state export cart > carts.jsonl
+muster state import cart carts.jsonl
+muster state migrate cart           # converts all keys for the present code
 """
 
 RESET_TIMEOUT_S = 30.0
@@ -219,9 +222,7 @@ def _state_arguments(parser: Parser) -> None:
     entries = verbs.add("entries", "list the entries of an agent with their values")
     entries.add_argument("name", metavar="NAME", help=AN_AGENT)
     entries.add_argument("prefix", metavar="PREFIX", nargs="?", default="", help="of their keys")
-    listing = verbs.add("list", "list the keyed agents of a class that have a saved state")
-    listing.add_argument("name", metavar="NAME", help="such as cart")
-    listing.add_argument("--failed", action="store_true", help="list only those with a problem")
+    add_verbs(verbs)
     reset = verbs.add("reset", "delete the saved state of an agent, so that it starts afresh")
     reset.add_argument("name", metavar="NAME", help=f"{AN_AGENT}; cart for those of all keys")
     reset.add_argument("--yes", action="store_true", help="do not ask for confirmation")
@@ -241,8 +242,8 @@ def _state(args: argparse.Namespace, context: Context) -> int:
         decision = {"retry": RETRY, "forget": FORGET}[args.verb]
         ids = args.ids or _failed_ids(context.client.programs.state(args.name))
         return _call_agent(args, context, decision, {"ids": ids})
-    if args.verb == "list":
-        return _list(args, context)
+    if args.verb in VERBS:
+        return VERBS[args.verb](args, context)
     if args.verb == "entries":
         return _entries(args, context)
     context.require("programs.reset")
@@ -271,20 +272,6 @@ def _reset_question(args: argparse.Namespace, context: Context) -> str:
     return f"Delete the state of {args.name}?"
 
 
-def _list(args: argparse.Namespace, context: Context) -> int:
-    from muster_protocol.control.programs import AgentsResult
-
-    page = context.client.programs.agents(args.name)
-    agents = page.agents
-    while page.next:
-        page = context.client.programs.agents(args.name, after=page.next)
-        agents += page.agents
-    rows = [row for row in agents if row.trouble or not args.failed]
-    rows.sort(key=lambda row: (not row.trouble, row.key))
-    context.show(AgentsResult(agents=rows), functools.partial(_agents_view, args.name))
-    return Exit.OK
-
-
 def _entries(args: argparse.Namespace, context: Context) -> int:
     """Each page is shown before the next one is read: all may be too much to hold."""
     after = ""
@@ -298,25 +285,14 @@ def _entries(args: argparse.Namespace, context: Context) -> int:
     return Exit.OK
 
 
-def _agents_view(name: str, result: AgentsResult) -> list[Block]:
-    shown = 4 if any(row.trouble for row in result.agents) else 3
-    rows = [
-        [f"{name}/{row.key}", _date(row.wall), short_size(row.size), row.trouble][:shown]
-        for row in result.agents
-    ]
-    table = Table(["AGENT", "SAVED", "STATE", "PROBLEM"][:shown], rows, ["STATE"])
-    count = "1 agent" if len(rows) == 1 else f"{len(rows)} agents"
-    return [count, table] if rows else [count]
-
-
 def _state_view(result: StateResult) -> list[Block]:
     """One line for each field, then what is planned."""
     size = f"{short_size(result.size)} of {short_size(result.size_max)}"
-    lines: list[Block] = [f"saved {_date(result.wall)}, {size}", _fields(result.state)]
+    lines: list[Block] = [f"saved {date(result.wall)}, {size}", _fields(result.state)]
     if result.entries:
         lines.append(f"entries: {result.entries}, {short_size(result.entries_size)}")
     for wall, action, params in result.timers:
-        lines.append(f"planned: {_call_text(action, params)} at {_date(wall)}")
+        lines.append(f"planned: {_call_text(action, params)} at {date(wall)}")
     begun = [row for row in result.planned if row.state == "begun"]
     lines += [f"begun: {_call_text(row.action, row.params)}" for row in begun]
     for row in result.planned:
@@ -354,7 +330,7 @@ def _steps_view(result: StateResult) -> list[Block]:
             _call_text(row.action, row.params),
             STEPS.get(row.state, "planned"),
             f"{row.failures} of {row.tries}" if row.tries else str(row.failures or ""),
-            _date(row.due) if row.state == "waiting" else "",
+            date(row.due) if row.state == "waiting" else "",
             row.why,
         ]
         for row in result.planned
@@ -383,12 +359,8 @@ def _isolation_lines(result: StateResult) -> list[Block]:
     if other is None:
         return []
     merged = "merged" if other.is_merged else f"not merged: {other.why_not or 'it was interrupted'}"
-    times = f"from {_date(other.since)} to {_date(other.until)}"
+    times = f"from {date(other.since)} to {date(other.until)}"
     return [f"{other.node} ran it without the cluster {times}; what it did there is {merged}"]
-
-
-def _date(wall: float) -> str:
-    return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(wall))
 
 
 CALL = Command(_call, CALL_EXAMPLES, _call_arguments)

@@ -8,17 +8,17 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from muster.agents.handlers.restarts import agent_program, while_stopped
+from muster.agents.handlers.restarts import RESTART_TIMEOUT_S, agent_program, while_stopped
+from muster.agents.handlers.stored_tasks import has_tasks, restart
+from muster.agents.stored.access import AgentStore
+from muster.agents.stored.tasks import earlier_states
 from muster.store.access import StoreAccess
 from muster.store.handlers.stored_records import StoredRecords
-from muster_protocol.agents.planned import rolled_back
 from muster_protocol.agents.state import SAVED_STATES
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.errors import Refused
-from muster_protocol.programs.agent_names import called_name
 from muster_protocol.programs.records import (
     ALLOCATIONS,
-    BEFORE,
     DECODERS,
     PROGRAMS,
     STATES,
@@ -28,6 +28,7 @@ from muster_protocol.programs.records import (
     allocation_key,
     record_bytes,
 )
+from muster_protocol.store.commands import Put, Transaction
 
 
 async def retain(
@@ -78,16 +79,25 @@ async def roll_back(node: StoreAccess, records: StoredRecords, name: str, before
     """Return to what `with_state` has found. Returns the message for the user."""
     if before.keyed:
         return await _replace_by(records, name, before)
-    message = f"{name} runs its earlier version again"
+    store = AgentStore(records.execute)
+    before = replace(before, alike_since=0)
 
-    async def change(program: Program) -> Program:
-        nonlocal message
-        if await _restore_states(records, name, before):
-            message += ", with the state that it had then"
+    async def change(_program: Program) -> Program:
+        for agent, value in await earlier_states(store, name, before):
+            await records.write(STATES + agent, value)
         await records.write(UNDO + name, None)
-        return replace(before, version=program.version, alike_since=0)
+        return before
 
-    await while_stopped(node, records, name, change)
+    message = f"{name} runs its earlier version again"
+    if await earlier_states(store, name, before):
+        message += ", with the state that it had then"
+    if not has_tasks(node):
+        await while_stopped(node, records, name, change)
+        return message
+    stop_s = (await agent_program(records, name)).task.stop_within_s
+    await restart(node, name, before, within_s=RESTART_TIMEOUT_S + stop_s)
+    if (await agent_program(records, name)).task.agent != before.task.agent:
+        raise Refused("conflict", f"somebody has changed {name} during its rollback")
     return message
 
 
@@ -106,26 +116,11 @@ async def _replace_by(records: StoredRecords, name: str, before: Program) -> str
     fit that version, its hosts refuse it, and the present one goes on. So that stays in
     `UNDO`, where the leader finds it, but no further rollback."""
     present = await agent_program(records, name)
-    await records.write(WITHDRAWN + name, encode(present.version))
-    await records.write(UNDO + name, record_bytes(present))
     after = replace(before, version=present.version + 1, is_wanted=True)
-    await records.write(PROGRAMS + name, record_bytes(after))
+    changes = (
+        Put(WITHDRAWN + name, encode(present.version)),
+        Put(UNDO + name, record_bytes(present)),
+        Put(PROGRAMS + name, record_bytes(after)),
+    )
+    await AgentStore(records.execute).commit(Transaction((), changes))
     return f"{name} returns to its earlier version, with the newest states"
-
-
-async def _restore_states(records: StoredRecords, name: str, before: Program) -> bool:
-    """Restore the states that the agents of a program had with its version `before`. False if
-    the newer version has saved none."""
-    code = before.task.agent.identity if before.task.agent is not None else ""
-    first = await records.read(BEFORE + name)
-    others = await records.list_prefix(f"{BEFORE}{name}/")
-    has_changed = False
-    for backup in others if first is None else (first, *others):
-        agent = backup.key.removeprefix(BEFORE)
-        current = await records.read(STATES + agent)
-        newest = SAVED_STATES.decode(current.value) if current is not None else None
-        # If the new version has never saved a state, the present one is still the earlier one.
-        if newest is not None and newest.code != code:
-            earlier = rolled_back(called_name(agent), SAVED_STATES.decode(backup.value), newest)
-            has_changed = await records.write(STATES + agent, encode(earlier))
-    return has_changed

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+
 import msgspec
 
+from muster.agents.caller import AgentCaller
 from muster.agents.handlers.ports import AgentHandlerContext
 from muster.agents.handlers.restarts import (
     RESTART_TIMEOUT_S,
@@ -11,18 +15,22 @@ from muster.agents.handlers.restarts import (
     records_for_restart,
     while_stopped,
 )
+from muster.agents.handlers.stored_tasks import agent_store, has_tasks, restart
+from muster.agents.stored import migration, sizes, transfer
+from muster.agents.stored.access import AgentStore
 from muster.control.requests import Caller, Handlers
-from muster.store.handlers.stored_records import StoredRecords
+from muster.store.handlers.stored_records import StoredRecords, require_feature
 from muster_protocol.agents import link
 from muster_protocol.agents.entries import PURGE_MARKER
-from muster_protocol.agents.planned import RESET, PlannedAction, planned_in, problem, without
+from muster_protocol.agents.planned import RESET, PlannedAction, planned_in, without
 from muster_protocol.agents.state import APARTS, SAVED_STATES, STATE_BYTES_MAX, SavedState
 from muster_protocol.base import features
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.control import programs as p
-from muster_protocol.control.bases import DoneResult
+from muster_protocol.control import states as s
+from muster_protocol.control.bases import DoneResult, NoParams
 from muster_protocol.errors import Refused, UsageError
-from muster_protocol.programs.agent_names import called_name, full_name, instance_of, key_of
+from muster_protocol.programs.agent_names import called_name, full_name, instance_of
 from muster_protocol.programs.records import (
     ALLOCATIONS,
     APART,
@@ -40,25 +48,42 @@ class StateHandlers(Handlers[AgentHandlerContext]):
     """Answers requests about the saved states of agents, on one node."""
 
     async def programs_agents(self, params: p.AgentsParams, _caller: Caller) -> p.AgentsResult:
-        name = params.name
-        records = StoredRecords(self._node)
-        program = await agent_program(records, name)
-        if not program.keyed:
-            raise Refused("conflict", f"{name} has no keys: muster state show {name}")
-        after = STATES + full_name(program, f"{name}/{params.after}", {}) if params.after else ""
-        page = await records.execute(List(f"{STATES}{name}/", after))
-        assert isinstance(page, Done), "a listing always succeeds"
-        rows = []
-        for entry in page.entries:
-            agent = entry.key.removeprefix(STATES)
-            saved = SAVED_STATES.decode(entry.value)
-            if not _is_blank(saved):
-                text = problem(planned_in(called_name(agent), saved))
-                size = _size(saved)
-                row = p.AgentRow(key=key_of(agent), wall=entry.wall, size=size, trouble=text)
-                rows.append(row)
-        last = key_of(page.entries[-1].key.removeprefix(STATES)) if page.more else ""
-        return p.AgentsResult(agents=rows, next=last)
+        await agent_program(StoredRecords(self._node), params.name)
+        has_summaries = features.LIFE_CYCLE.in_cluster(self._node.cluster_version())
+        return await sizes.agents(agent_store(self._node), params, has_summaries=has_summaries)
+
+    async def states_usage(self, _params: NoParams, _caller: Caller) -> s.UsageResult:
+        return await sizes.usage(await self._store_for("listing the sizes of programs"))
+
+    async def states_export(
+        self, params: s.ClassParams, caller: Caller
+    ) -> AsyncGenerator[s.AgentPiece]:
+        store = await self._store_for("an export")
+        self._audit.command(caller, "state export", {"program": params.name})
+        async with aclosing(transfer.export(store, params.name)) as pieces:
+            async for piece in pieces:
+                yield piece
+
+    async def states_import(self, params: s.ImportParams, caller: Caller) -> s.PiecesResult:
+        store = await self._store_for("an import")
+        fields = {"program": params.name, "agents": len(params.pieces), "replace": params.replace}
+        self._audit.command(caller, "state import", fields)
+        return await transfer.import_pieces(store, params, self._clock)
+
+    async def states_migrate(self, params: p.AgentsParams, caller: Caller) -> s.MigrationPage:
+        store = await self._store_for("a migration of all keys")
+        if not params.after:
+            self._audit.command(caller, "state migrate", {"program": params.name})
+        return await migration.migrate(store, params, self._node, self._calling().call)
+
+    async def _store_for(self, use: str) -> AgentStore:
+        await require_feature(self._node, features.LIFE_CYCLE, use)
+        return agent_store(self._node)
+
+    def _calling(self) -> AgentCaller:
+        if (calling := self._node.caller()) is None:
+            raise Refused("unsupported", "the component `calling` is switched off on this node")
+        return calling
 
     async def programs_state(self, params: p.ProgramParams, _caller: Caller) -> p.StateResult:
         records = StoredRecords(self._node)
@@ -122,6 +147,8 @@ class StateHandlers(Handlers[AgentHandlerContext]):
 
         if key and program.is_wanted:
             await self._reset_one(agent_name)  # the others go on
+        elif not key and has_tasks(self._node):
+            await restart(self._node, name, within_s=RESTART_TIMEOUT_S + program.task.stop_within_s)
         else:
             await while_stopped(self._node, records, name, change, is_wanted=not key)
         if program.has_many_agents and not key:
@@ -132,10 +159,9 @@ class StateHandlers(Handlers[AgentHandlerContext]):
         """Have the host of an agent reset it. Errors: Refused, OutcomeUnknown."""
         session = self._node.entropy.token_bytes(16).hex()
         call = link.AgentCall(0, agent_name, RESET, encode({}), session, 1)
-        calling = self._node.caller()
-        if calling is None:
-            raise Refused("unsupported", "the component `calling` is switched off on this node")
-        outcome = await calling.call(call, deadline=self._node.clock.now() + RESTART_TIMEOUT_S)
+        outcome = await self._calling().call(
+            call, deadline=self._node.clock.now() + RESTART_TIMEOUT_S
+        )
         if outcome.refusal:
             raise Refused(outcome.refusal, outcome.why)
 

@@ -83,7 +83,7 @@ from muster_protocol.agents.link import (
 from muster_protocol.agents.model_bytes import has_bytes
 from muster_protocol.agents.ownership import Alone, NotSaved, Saved
 from muster_protocol.agents.payloads import Payload
-from muster_protocol.agents.planned import FORGET, RESET, RETRY
+from muster_protocol.agents.planned import FORGET, MIGRATE, RESET, RETRY
 from muster_protocol.agents.state import STATE_BYTES_MAX, SavedReply, SavedTimer
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.effects import DeadlineReached, Effect, Notify, earliest
@@ -391,6 +391,8 @@ class DurableMailbox:
         if call.action == RESET:
             self._reset(now)
             return self._gated((Reply(request),))
+        if call.action == MIGRATE:
+            return self._run_migration(params, request)
         invoke = Invoke(call.action, params, call_id(call))
         return self._run(Asked(request, invoke, as_cause(trace_of(call), call.trace_context)), now)
 
@@ -413,6 +415,22 @@ class DurableMailbox:
         except Refused as refused:
             return Fail(request, refused)
         return Reply(request)
+
+    def _run_migration(self, params: dict[str, Any], request: int) -> tuple[Effect, ...]:
+        """Convert the next entries. The state was converted when the agent woke, but the store may
+        have refused that save. Then the reply waits for another one."""
+        newest, _ = self.gate.newest_and_saved
+        if params.get("code") != newest.code:
+            refused = Refused("conflict", "its host still runs another version")
+            return self._gated((Fail(request, refused),))
+        try:
+            last = self.agent.own_entries.convert_after(str(params.get("after", "")))
+        except Exception as error:  # noqa: BLE001 (the user's types may raise anything)
+            self._entries.undo()
+            return self._gated((Fail(request, error),))
+        self._entries.commit()
+        saves = () if self.gate.has_saved_code else self.gate.save_anew(wall=self._wall())
+        return (*saves, *self._gated((Reply(request, last),)))
 
     # --- saves --------------------------------------------------------------------------------
 

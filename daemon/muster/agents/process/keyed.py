@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import trio
+from msgspec.structs import replace
 
 from muster.agents.process.lifecycle import AgentRun, DurableAgentHost, Ports
 from muster.agents.process.open_calls import Respond
@@ -26,7 +27,7 @@ from muster_protocol.agents.link import (
     SignalForAgent,
     ToAgent,
 )
-from muster_protocol.agents.planned import planned_in
+from muster_protocol.agents.planned import MIGRATE, planned_in
 from muster_protocol.agents.process_control import StartAgent
 from muster_protocol.agents.state import CLOCK_CHANGE_S, SAVED_STATES, SavedState
 from muster_protocol.effects import DeadlineReached
@@ -99,6 +100,11 @@ class KeyedRun(AgentRun):
         self.quiet_since = quiet_since
         """By the clock that nobody can set: a repeated call must not find that the agent was
         deleted meanwhile."""
+        self.expires_at_revision = 0
+        """It is deleted if its saved state has this revision, unless a call comes before that."""
+        self._has_expired = False
+        self.marked = 0
+        """If its state has no later revision, the next use saves it (`agents.expiry`)."""
         self.has_ended_process = False
         """It has planned the action in which the last process with this shard has ended."""
 
@@ -107,6 +113,8 @@ class KeyedRun(AgentRun):
         was_ahead = opened.saved_wall - self._clock.wall() >= CLOCK_CHANGE_S
         # The state of another version is saved anew, so that `migrate` can be dropped one day.
         before = SAVED_STATES.decode(opened.value) if opened.value and saved.state else saved
+        if self._has_expired:  # its replies go, too
+            saved = replace(saved, forgotten=opened.revision)
         return Gate(
             saved,
             revision=opened.revision,
@@ -133,6 +141,8 @@ class KeyedRun(AgentRun):
         super().receive(message)
         if is_first and self._ownership is not None:
             assert isinstance(message, AgentOpened)
+            if 0 < self.expires_at_revision == message.revision and not self._waiting:
+                self._has_expired = self._begins_anew = True
             if self._begins_anew:
                 message = AgentOpened(message.agent, message.epoch, message.revision, None)
             self._prepare(message, self._ownership)
@@ -149,10 +159,22 @@ class KeyedRun(AgentRun):
         self.quiet_since = self._clock.now()
         if self._host is None:
             self._waiting.append(delivery)
-        elif isinstance(delivery, SignalForAgent):
+            return
+        if self.marked and (isinstance(delivery, SignalForAgent) or delivery[0].action != MIGRATE):
+            self._record_use()
+        if isinstance(delivery, SignalForAgent):
             self.receive(delivery)
         else:
             self.receive_call(*delivery)
+
+    def _record_use(self) -> None:
+        """Give the state a revision after the newest mark, even if the agent only reads."""
+        ownership = self._ownership
+        assert ownership is not None
+        assert self._mailbox is not None
+        if 0 < ownership.revision <= self.marked and not self._stopping.is_set():
+            for save in self._mailbox.gate.save_anew(wall=self._clock.wall()):
+                self._do(ownership.save(save))
 
     def deadline_reached(self) -> None:
         """Something is due."""

@@ -29,6 +29,7 @@ from muster_protocol.agents.link import (
     CallOutcome,
     CallReply,
     CancelCall,
+    ExpireAgents,
     NotHere,
     OpenShard,
     ShardOpened,
@@ -69,6 +70,10 @@ class ShardRun:
         self._started_at = self._clock.now()
         self._blank_since: dict[str, float] = {}
         """`KeyedRun.quiet_since` of the sleeping agents of which only answers are left."""
+        self._expiring: dict[str, int] = {}
+        """The revisions of the sleeping agents that wake in order to expire."""
+        self._marked = 0
+        """No mark of this shard has a later revision (`agents.expiry`)."""
         self._events: collections.deque[Callable[[], object]] = collections.deque()
         self._wakeup = trio.Event()
         self._is_listed = False
@@ -134,8 +139,12 @@ class ShardRun:
 
     def _send_open(self) -> None:
         start = self.start
-        patterns = tuple(self._make_agent().patterns())
-        self._ports.send(OpenShard(start.agent, start.epoch, patterns, lists=not self._is_listed))
+        agent = self._make_agent()
+        if agent.own_expiry_s:
+            self._marked = max(self._marked, start.epoch)
+        patterns = tuple(agent.patterns())
+        lists = not self._is_listed
+        self._ports.send(OpenShard(start.agent, start.epoch, patterns, lists, agent.own_expiry_s))
 
     def receive_call(self, call: AgentCall, caller: Respond) -> None:
         """Take a call."""
@@ -159,6 +168,8 @@ class ShardRun:
         if isinstance(message, ShardOpened):
             self._is_listed = True
             self._post(lambda: self._agents.listed(message.due))
+        elif isinstance(message, ExpireAgents):
+            self._post(functools.partial(self._expire, message))
         elif isinstance(message, SignalForAgent):
             key = str(signals.decode(message.signal).data["key"])
             if not (self._is_stopping or key in self._incompatible):
@@ -200,6 +211,16 @@ class ShardRun:
         awake = self._awake
         for step in self._agents.step(now=now, wall=wall, is_idle=lambda key: awake[key].is_idle):
             self._do(step)
+
+    def _expire(self, message: ExpireAgents) -> None:
+        """Callers have failed on an agent that does not fit, so that one is not idle."""
+        self._marked = max(self._marked, message.marked)
+        for run in self._awake.values():
+            run.marked = self._marked
+        for key, revision in message.revisions.items():
+            if key not in self._awake and key not in self._incompatible:
+                self._expiring[key] = revision
+                self._agents.listed({key: 0.0})
 
     def _stop_agents(self) -> None:
         for key, run in list(self._awake.items()):
@@ -262,6 +283,8 @@ class ShardRun:
             begins_anew=bool(self._incompatible.pop(key, "")),
             quiet_since=self._blank_since.pop(key, self._started_at),
         )
+        run.marked = self._marked
+        run.expires_at_revision = self._expiring.pop(key, 0)
         self._awake[key] = run
         run.connected()
 

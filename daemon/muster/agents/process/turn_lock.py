@@ -26,7 +26,7 @@ from muster.runtime.exclusive import conflicts, may_write
 from muster_protocol.agents.gate import CallId
 from muster_protocol.agents.link import AgentCall, CallReply, NotHere
 from muster_protocol.agents.ownership import Alone, NotSaved, Saved
-from muster_protocol.agents.planned import RESET
+from muster_protocol.agents.planned import MIGRATE, RESET
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.effects import DeadlineReached
 from muster_protocol.errors import Refused
@@ -74,7 +74,7 @@ class TurnLock:
         return Refused("circle", f"{what}: a turn can call only read_only actions of its own agent")
 
     def _may_write(self, call: AgentCall) -> bool:
-        return call.action == RESET or may_write(self._agent, call.action)
+        return call.action in (RESET, MIGRATE) or may_write(self._agent, call.action)
 
     # --- waiting events -----------------------------------------------------------------------
 

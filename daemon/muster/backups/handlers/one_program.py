@@ -42,7 +42,7 @@ class RestoreHandlers(Handlers[ProgramHandlerContext]):
         await until_cluster_version(self._node, features.SMALL_RESTORES)
         records = StoredRecords(self._node)
         versions = Versions(self._node, records, name)
-        while await versions.read() is None:  # again if somebody else was faster
+        while await versions.read_to_declare() is None:  # again if somebody else was faster
             try:
                 saved: Program = DECODERS[PROGRAMS].decode(params.record)
             except RemoteError as error:

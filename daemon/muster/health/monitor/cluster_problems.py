@@ -45,6 +45,9 @@ STOPPED_GRACE_S: Final = 3 * 86_400.0
 SHARED_FULL: Final = 0.99
 """Shared data that uses so much of a limit may already refuse a large value or batch."""
 
+QUOTA_FULL: Final = 0.99
+"""A program that uses so much of its quota may already be refused a save."""
+
 CONFLICT_GRACE_S: Final = 60.0
 """An agent may resolve conflicts before an operator has to."""
 
@@ -305,7 +308,13 @@ def leader_problems(node: HealthContext) -> Iterator[Problem]:
         yield make_problem(node, "witness", text, "muster raft", host="")
     registry = store.voter.replica.registry
     usage = registry.store_bytes, registry.store_bytes_max
-    fix = "delete what nobody needs: muster kv del, muster state reset, muster rm"
+    for name, quota in sorted(registry.usage.quotas.items()):
+        used = registry.usage.programs.get(name, 0)
+        if text := nearly_full({f"the quota of {name}": (used, quota)}):
+            fix = "delete some of its data, or raise its --quota: muster state list"
+            severity = Severity.ERROR if used >= QUOTA_FULL * quota else Severity.WARNING
+            yield make_problem(node, f"quota:{name}", text, fix, host="", severity=severity)
+    fix = "delete what nobody needs: muster state list, then state reset, rm or kv del"
     if reserve.is_full(*usage):
         yield make_problem(node, "store", reserve.FULL, fix, host="")
     elif text := nearly_full({"the store of all keys and agents": usage}):

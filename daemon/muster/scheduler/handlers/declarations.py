@@ -91,7 +91,7 @@ class DeclarationHandlers(LeaderHandlers):
         wanted = await self._completed(params)
         versions = Versions(self._node, records, name)
         while True:  # again if somebody else was faster
-            before = await versions.read()
+            before = await versions.read_to_declare()
             params, wanted = _with_blobs(versions, params, wanted)
             check_code(caller, before, params)
             await _check_kept(records, before, params)

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 from msgspec.structs import replace
 
+from muster.agents.handlers import stored_tasks
 from muster.control.requests import Caller
 from muster.scheduler.handlers.call_logs import call_logs
 from muster.scheduler.handlers.database_hosts import why_host_is_needed
@@ -45,6 +46,7 @@ from muster_protocol.control.visibility import within_one_reply
 from muster_protocol.errors import Refused, UsageError
 from muster_protocol.membership.member import resolve_member
 from muster_protocol.programs import declare, fronts, members
+from muster_protocol.programs.dependencies import stored_files
 from muster_protocol.programs.exchange import Phase
 from muster_protocol.programs.history import history_key
 from muster_protocol.programs.last_lines import lines_key
@@ -296,6 +298,21 @@ class ProgramHandlers(LeaderHandlers):
         retained = await versions.retained()
         await versions.read()
         await remember_volume(records, name, versions.allocations[0] if versions.is_gated else None)
+        if not stored_tasks.has_tasks(self._node):
+            return await self._remove_at_once(records, name, versions, retained)
+        code = {digest: None for each in retained for digest in stored_files(each.task)}
+        restoring = await records.read(RESTORING + name)
+        message = await stored_tasks.remove(self._node, name, tuple(code))
+        if restoring is not None:
+            await records.write(restoring.key, None, expected=restoring.revision)
+        if not message:
+            raise no_program(name)
+        return DoneResult(message=message)
+
+    async def _remove_at_once(
+        self, records: StoredRecords, name: str, versions: Versions, retained: list[Program]
+    ) -> DoneResult:
+        """Remove a program from a cluster that stores no tasks yet."""
         was_there = await records.write(PROGRAMS + name, None)
         for prefix in (secret_key(name, ""), history_key(name), job_key(name, ""), lines_key(name)):
             for item in await records.list_prefix(prefix):

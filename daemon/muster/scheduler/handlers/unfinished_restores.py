@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from muster.agents.stored.tasks import STORED_TASKS, TASKS
 from muster.store.handlers.stored_records import StoredRecords
 from muster_protocol.errors import Refused
 from muster_protocol.programs.records import Program
@@ -22,9 +23,13 @@ def marker(program: Program, backup: str = "") -> bytes:
 async def refuse_unfinished_restore(
     records: StoredRecords, name: str, program: Program | None
 ) -> None:
-    """Call this before a program is started or changed. Errors: Refused."""
+    """Call this before a program is started or changed. Errors: Refused if it has only a part of
+    its data, which is also the case during a reset."""
     if program is None or program.is_wanted:
         return
+    task = await records.read(TASKS + name)
+    if task is not None and STORED_TASKS.decode(task.value).kind == "reset":
+        raise Refused("conflict", f"the reset of {name} is under way, and starts it at its end")
     entry = await records.read(RESTORING + name)
     if entry is not None and entry.value.startswith(marker(program)):
         fix = (

@@ -14,7 +14,10 @@ from msgspec.structs import replace
 
 from muster.access.handlers.program_tokens import renew_program_token
 from muster.access.users import actor
-from muster.agents.handlers.agent_code import delete_unused_code
+from muster.agents.handlers.stored_tasks import await_removal
+from muster.agents.stored.access import AgentStore
+from muster.agents.stored.code import unused_code
+from muster.agents.stored.tasks import TASKS
 from muster.blobs.durable.references import reference_conditions
 from muster.scheduler.handlers.unfinished_restores import refuse_unfinished_restore
 from muster.store.handlers.stored_records import NEW, StoredRecords, as_error
@@ -26,6 +29,7 @@ from muster_protocol.programs.dependencies import stored_files
 from muster_protocol.programs.history import DECLARATIONS, Declaration, History, history_key
 from muster_protocol.programs.records import (
     ALLOCATIONS,
+    CODE,
     DECODERS,
     PROGRAMS,
     ROLLOUTS,
@@ -80,6 +84,15 @@ class Versions:
         if self.program is not None and (entry := await records.read(ROLLOUTS + self._name)):
             stored = ROLLOUT_RECORDS.decode(entry.value)
             self.rollout = rollouts.current(stored, self.program, self.allocations, self._cluster)
+        return self.program
+
+    async def read_to_declare(self) -> Program | None:
+        """Read all records, once nothing is left of a removed program with this name."""
+        if await self.read() is None:
+            key = TASKS + self._name
+            if any(each.key == key for each in await self._records.list_again(key)):
+                await await_removal(self._node, self._name)
+                await self.read()
         return self.program
 
     async def _read_allocations(self) -> list[Allocation]:
@@ -239,11 +252,13 @@ class Versions:
         key = PROGRAMS + self._name
         value = record_bytes(program)
         if declaration is not None and self.has_history:
-            condition = Condition(key, "revision", "=", self._revision)
+            unchanged = [Condition(key, "revision", "=", self._revision)]
+            if self.program is None:
+                unchanged.append(Condition(TASKS + self._name, "revision", "=", NEW))
             marks = (Put(guard.key, self._name.encode()) for guard in self._guards)
             changes = (Put(key, value), *self._history_changes(declaration), *marks)
             guards = (*self._guards, *self._references)
-            result = await self._records.execute(Transaction((condition, *guards), changes))
+            result = await self._records.execute(Transaction((*unchanged, *guards), changes))
             if isinstance(result, Transacted):
                 return result.succeeded
             # A full store still takes a small change of a program. Its history then lacks the user.
@@ -282,7 +297,9 @@ class Versions:
         after = await self.retained()
         for key in sorted(self._secret_keys(before) - self._secret_keys(after)):
             await self._records.write(key, None)
-        await delete_unused_code(self._records, _digests(before) - _digests(after))
+        store = AgentStore(self._records.execute)
+        for digest in await unused_code(store, _digests(before) - _digests(after)):
+            await self._records.write(CODE + digest, None)
 
     def _secret_keys(self, programs: list[Program]) -> set[str]:
         return {

@@ -88,6 +88,10 @@ def why_never(program: Program, size: int) -> str:
             "only a job that is a command can run like one of cron",
         ),
         (program.retry and not task.once, "only a job can be repeated after its host died"),
+        (
+            bool(program.quota_bytes) and task.agent is None,
+            "only agents save data, so only they can have a `quota`",
+        ),
         broken_if(_why_no_trial(program)),
         broken_if(_why_no_gpus(task) or why_no_targets(program)),
         broken_if(_why_no_deps(task) or why_no_artifacts(task)),

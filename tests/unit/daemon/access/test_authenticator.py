@@ -46,7 +46,7 @@ ROLES = ["view", "use", "deploy", "admin"]
 # result is filtered. "named": for the name in the request. "all": only without a pattern.
 NEEDS = {
     ("view", "any"): """whoami status members version partition raft topology upgrade events alerts
-        programs.balance programs.names routes.list failover""",
+        programs.balance programs.names routes.list failover states.usage""",
     ("view", "named"): """programs.list programs.explain programs.history programs.moves
         programs.data volumes.snapshots blobs.list variables.list""",
     ("view", "all"): """info agents discovery keys votes debug.metrics hosts.fences health
@@ -56,13 +56,13 @@ NEEDS = {
     ("use", "named"): """kv.get kv.put kv.delete kv.list kv.watch kv.transact kv.delete-prefix
         leases.put locks.take locks.give locks.list shared shared.read shared.put shared.remove
         shared.count shared.rivals programs.call programs.agents programs.state programs.entries
-        signals.send votes.ask votes.end""",
+        states.export signals.send votes.ask votes.end""",
     ("deploy", "named"): """programs.put programs.start programs.restart programs.rollback
         programs.logs programs.output programs.sync programs.trace programs.export volumes.retain
-        blobs.pin blobs.prepare blobs.replicate blobs.locate""",
+        states.migrate blobs.pin blobs.prepare blobs.replicate blobs.locate""",
     ("deploy", "all"): """programs.stop programs.move programs.reset programs.verify programs.use
         programs.remove programs.hold volumes.export volumes.hosts exec.start exec.send
-        volumes.files volumes.read""",
+        states.import volumes.files volumes.read""",
     ("admin", "all"): """join leave forget safe-to-stop upgrade.finish doctor agents.unpark
         agents.call bootstrap.reset config config.reload monitor debug.flight alerts.test
         alerts.silence backup.store backup.shared backup.origin volumes.import volumes.piece

@@ -156,7 +156,7 @@ def generated(rng, n):
         {"zone": "Europe/Berlin", "random-delay": time(), "if-running": "wait"}, 0.7
     )
     job = some({"retry": True, "time-limit": time(), "like-cron": True})
-    agent = some({"keyed": True, "start-within": time(), "target": "99% in 100ms"})
+    agent = some({"keyed": True, "start-within": time(), "target": "99% in 100ms", "quota": "5M"})
     first = some({"alias": "www", "await-health": False, "secret": {"own": "key"}}, 0.6)
     first |= {"restart": one("group", "alone", "on-failure", "no"), "health": one("80", "image")}
     stack = [container(1) | first | {"name": "a"}, container(2) | {"name": "b"}]

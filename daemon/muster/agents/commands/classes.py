@@ -1,0 +1,168 @@
+"""The verbs of `muster state` that work on all agents: `list`, `export`, `import` and `migrate`."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import itertools
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from muster.control.cli.context import Context, Exit
+from muster.control.cli.render import Block, Table
+from muster_protocol.errors import LocalError, UsageError
+from muster_protocol.units import short_size
+
+if TYPE_CHECKING:
+    import argparse
+
+    from muster.control.cli.parser import Verbs
+    from muster_protocol.control.programs import AgentsResult
+    from muster_protocol.control.states import MigrationResult, ProgramUsage, UsageResult
+
+A_CLASS: Final = "a class with keys, such as cart"
+
+KEYS_SHOWN: Final = 10
+"""How many failed or skipped keys the text names. The JSON has all."""
+
+
+def add_verbs(verbs: Verbs) -> None:
+    """Add the arguments of these verbs."""
+    listing = verbs.add("list", "list programs, or the agents of a keyed class, largest first")
+    listing.add_argument("name", metavar="NAME", nargs="?", default="", help=A_CLASS)
+    listing.add_argument("--failed", action="store_true", help="list only those with a problem")
+    export = verbs.add("export", "print all agents of a keyed class as JSON lines")
+    export.add_argument("name", metavar="NAME", help=A_CLASS)
+    importing = verbs.add("import", "restore exported agents into a stopped keyed class")
+    importing.add_argument("name", metavar="NAME", help=A_CLASS)
+    importing.add_argument("file", metavar="FILE", help="the export; - for standard input")
+    importing.add_argument("--replace", action="store_true", help="overwrite agents that exist")
+    migrate = verbs.add(
+        "migrate", "convert the states and entries of all keys for the present code"
+    )
+    migrate.add_argument("name", metavar="NAME", help=A_CLASS)
+
+
+def date(wall: float) -> str:
+    """A wall time in the local zone."""
+    return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(wall))
+
+
+def _agents(count: int) -> str:
+    return "1 agent" if count == 1 else f"{count} agents"
+
+
+def _list(args: argparse.Namespace, context: Context) -> int:
+    from muster_protocol.control.programs import AgentsResult
+
+    if not args.name:
+        if args.failed:
+            raise UsageError("--failed needs the name of a class")
+        context.show(context.client.states.usage(), _usage_view)
+        return Exit.OK
+    rows = [row for row in context.client.states.sizes(args.name) if row.trouble or not args.failed]
+    rows.sort(key=lambda row: not row.trouble)
+    context.show(AgentsResult(agents=rows), functools.partial(_agents_view, args.name))
+    return Exit.OK
+
+
+def _usage_view(result: UsageResult) -> list[Block]:
+    rows = [
+        [
+            row.name,
+            short_size(row.stored_bytes),
+            short_size(row.quota_bytes) if row.quota_bytes else "-",
+            _note(row),
+        ]
+        for row in result.programs
+    ]
+    shown = 4 if any(row[-1] for row in rows) else 3
+    headings = ["PROGRAM", "SIZE", "QUOTA", "NOTE"][:shown]
+    table = Table(headings, [row[:shown] for row in rows], ["SIZE", "QUOTA"])
+    used = f"the store has {short_size(result.store_bytes)} of {short_size(result.store_bytes_max)}"
+    return [used, table] if rows else [used]
+
+
+def _note(row: ProgramUsage) -> str:
+    if row.task:
+        return f"its {row.task} is under way"
+    return "" if row.is_declared else f"left by a removed program: muster rm {row.name}"
+
+
+def _agents_view(name: str, result: AgentsResult) -> list[Block]:
+    agents = result.agents
+    columns = {
+        "AGENT": [f"{name}/{row.key}" for row in agents],
+        "SAVED": [date(row.wall) for row in agents],
+        "STATE": [short_size(row.size) for row in agents],
+    }
+    if all(row.stored_bytes is not None for row in agents):
+        columns["ENTRIES"] = [str(row.entries) for row in agents]
+        columns["SIZE"] = [short_size(row.stored_bytes or 0) for row in agents]
+    numbers = list(columns)[2:]
+    if any(row.trouble for row in agents):
+        columns["PROBLEM"] = [row.trouble for row in agents]
+    count = _agents(len(agents))
+    if outdated := sum(row.is_outdated for row in agents):
+        count += f", {outdated} last saved by other code: muster state migrate {name}"
+    rows = [list(row) for row in zip(*columns.values(), strict=True)]
+    return [count, Table(list(columns), rows, numbers)] if rows else [count]
+
+
+def _export(args: argparse.Namespace, context: Context) -> int:
+    count = 0
+    for line in context.client.states.export_lines(args.name):
+        context.terminal.write_bytes(line.encode())
+        count += 1
+    context.terminal.note(f"exported {_agents(count)}")
+    return Exit.OK
+
+
+def _import(args: argparse.Namespace, context: Context) -> int:
+    from muster_protocol.agents.export_lines import agents_in
+
+    context.require("states.import")
+    with contextlib.ExitStack() as stack:
+        try:
+            is_piped = args.file == "-"
+            file = context.stdin if is_piped else stack.enter_context(Path(args.file).open("rb"))
+        except OSError as error:
+            raise LocalError(f"cannot read {args.file}: {error.strerror}") from error
+        if file.seekable():  # find a bad line before anything has changed
+            start = file.tell()
+            for _ in agents_in(file):
+                pass
+            file.seek(start)
+        result = context.client.states.import_lines(args.name, file, replace=args.replace)
+    context.show(result, lambda _: [f"imported {_agents(result.imported)}"])
+    if result.skipped:
+        keys = ", ".join(result.skipped[:KEYS_SHOWN])
+        keys += ", ..." if len(result.skipped) > KEYS_SHOWN else ""
+        message = f"skipped {_agents(len(result.skipped))} with a saved state: {keys}"
+        context.terminal.error(message, "--replace overwrites them")
+        return Exit.CONFLICT
+    context.terminal.note(f"next: muster start {args.name}")
+    return Exit.OK
+
+
+def _migrate(args: argparse.Namespace, context: Context) -> int:
+    context.require("states.migrate", args.name)
+    terminal = context.terminal
+    try:
+        result = context.client.states.migrate(
+            args.name, on_progress=lambda progress: terminal.progress(_progress(progress))
+        )
+    finally:
+        terminal.progress("")
+    context.show(result, lambda _: [_progress(result)])
+    for key, reason in itertools.islice(result.failed.items(), KEYS_SHOWN):
+        terminal.error(f"{args.name}/{key}: {reason}")
+    return Exit.FAILED if result.remaining else Exit.OK
+
+
+def _progress(result: MigrationResult) -> str:
+    return f"{_agents(result.done)} up to date, {result.remaining} remaining"
+
+
+VERBS: Final = {"list": _list, "export": _export, "import": _import, "migrate": _migrate}

@@ -1,0 +1,92 @@
+"""Who works on the stored tasks of programs (`agents.stored.tasks`): requests, and the leader."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from muster.agents.stored import tasks
+from muster.agents.stored.access import AgentStore
+from muster.base.notices import RateLimitedNotices
+from muster.base.polling import next_poll
+from muster.store.access import StoreAccess
+from muster.store.handlers.stored_records import StoredRecords
+from muster_protocol.base import features
+from muster_protocol.effects import Notify
+from muster_protocol.errors import MusterError, OutcomeUnknown, Refused
+from muster_protocol.programs.records import PROGRAMS, Program
+from muster_protocol.types import Severity
+
+CHECK_INTERVAL_S: Final = 1.0
+"""How often the leader looks for tasks, and how long it works on one before the next."""
+
+REMOVAL_S: Final = 3.0
+"""How long a request works on a removal. Its client waits for 10 s."""
+
+
+def agent_store(node: StoreAccess) -> AgentStore:
+    """The store, with a new deadline for each operation."""
+    return AgentStore(lambda operation: StoredRecords(node).execute(operation))
+
+
+def has_tasks(node: StoreAccess) -> bool:
+    """Whether the cluster stores tasks. Otherwise, a request has to do all the work itself."""
+    return features.LIFE_CYCLE.in_cluster(node.cluster_version())
+
+
+async def finish_tasks(node: StoreAccess) -> None:
+    """Finish all tasks while this node leads, until cancelled."""
+    clock = node.clock
+    notices = RateLimitedNotices(clock, lambda notice: node.log("balancing", notice))
+    while True:
+        await clock.sleep_until(next_poll(clock.now(), CHECK_INTERVAL_S))
+        leadership = node.leadership()
+        for entry in leadership.entries(tasks.TASKS.removesuffix("/")) if leadership else ():
+            name = entry.key.removeprefix(tasks.TASKS)
+            try:
+                await tasks.finish(agent_store(node), name, clock, within_s=CHECK_INTERVAL_S)
+            except MusterError as error:
+                fields = {"program": name, "reason": str(error)}
+                notices.report(name, Notify("programs.task.delayed", Severity.WARNING, fields))
+
+
+async def remove(node: StoreAccess, name: str, code: tuple[str, ...]) -> str:
+    """Remove a program. Returns the message for the user; "" if there was no such program."""
+    store = agent_store(node)
+    was_there = await tasks.begin_removal(store, name, code)
+    try:
+        if await tasks.finish(store, name, node.clock, within_s=REMOVAL_S):
+            return f"{name} is removed" if was_there else ""
+        rest = "the cluster deletes the rest of its data"
+    except (Refused, OutcomeUnknown) as error:
+        rest = f"the cluster deletes the rest of its data later ({error})"
+    return f"{name} is removed, and {rest}: muster state list"
+
+
+async def await_removal(node: StoreAccess, name: str) -> None:
+    """Finish the removal of an earlier program with this name. Errors: Refused if that lasts."""
+    store = agent_store(node)
+    if await store.read(PROGRAMS + name) is not None:
+        return  # the task is that of a program which somebody has just declared
+    for awaits_shards in (True, False):
+        if await tasks.finish(
+            store, name, node.clock, within_s=REMOVAL_S, awaits_shards=awaits_shards
+        ):
+            return
+    reason = f"the cluster still deletes the data of the removed program {name}"
+    raise Refused("conflict", f"{reason}: try again when muster state list no longer shows it")
+
+
+async def restart(
+    node: StoreAccess, name: str, earlier: Program | None = None, *, within_s: float
+) -> None:
+    """Roll a program back to an `earlier` version and its states, or else reset it. Errors: Refused
+    if that has not begun; OutcomeUnknown if it goes on."""
+    store = agent_store(node)
+    await tasks.begin_restart(store, name, earlier)
+    goes_on = f"the cluster finishes this change of {name} by itself: muster state list"
+    try:
+        has_ended = await tasks.finish(store, name, node.clock, within_s=within_s)
+    except Refused as error:
+        raise OutcomeUnknown(f"the store does not answer now; {goes_on}") from error
+    if not has_ended:
+        raise OutcomeUnknown(f"it takes longer; {goes_on}")

@@ -1,0 +1,110 @@
+"""The saved data of all agents of a program: `cluster.states`."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Iterable
+from typing import TYPE_CHECKING, Final
+
+from muster_protocol.control.programs import AgentRow
+from muster_protocol.control.states import ImportResult, MigrationResult, UsageResult
+
+if TYPE_CHECKING:
+    from muster.client.typed.transport import AsyncTransport
+
+_STEP_TIMEOUT_S: Final = 600.0
+"""One request may convert 16 agents with 250,000 entries each."""
+
+
+class AsyncStates:
+    """`cluster.states`: what `muster state list`, `export`, `import` and `migrate` do.
+
+    Each `name` is that of a program with keyed agents. A method raises `NotFound` if there is no
+    such program, and `Conflict` if it has no keys.
+    """
+
+    def __init__(self, client: AsyncTransport) -> None:
+        self._client = client
+
+    async def usage(self) -> UsageResult:
+        """Return the `programs` with their `stored_bytes` and `quota_bytes`, the largest first, and
+        the size of the whole store."""
+        return await self._client.call("states.usage")
+
+    async def sizes(self, name: str) -> list[AgentRow]:
+        """Return all agents of a class, the largest first. Each has its `key`, the number of its
+        `entries`, and the `stored_bytes` that it takes with them."""
+        page = await self._client.call("programs.agents", name=name, after="")
+        rows: list[AgentRow] = list(page.agents)
+        while page.next:
+            page = await self._client.call("programs.agents", name=name, after=page.next)
+            rows += page.agents
+        return sorted(rows, key=lambda row: (-(row.stored_bytes or row.size), row.key))
+
+    async def export_lines(self, name: str) -> AsyncIterator[str]:
+        """Iterate over one line of JSON for each agent, with its state, entries and planned
+        actions. The class may run meanwhile: each line shows its agent as one save has left it."""
+        from muster_protocol.agents.export_lines import ExportedAgent, to_line
+
+        entries: dict[str, bytes] = {}
+        async for piece in self._client._items("states.export", name=name):
+            entries |= piece.entries
+            if piece.saved:
+                yield to_line(ExportedAgent(piece.key, piece.saved, entries))
+                entries = {}
+
+    async def import_lines(
+        self, name: str, lines: Iterable[str | bytes], *, replace: bool = False
+    ) -> ImportResult:
+        """Restore the agents in the `lines` of an export, such as an open file, into a stopped
+        class. An agent that exists is `skipped`, unless you pass `replace=True`.
+
+        Errors: Conflict if the class is not stopped; UsageError for a bad line. Earlier lines may
+        have been imported by then, and it is safe to repeat the import.
+        """
+        from muster.client._import_batches import import_batches
+
+        revisions: dict[str, int] = {}
+        for batch in import_batches(lines):
+            pieces = [piece for piece in batch if revisions.get(piece.key) != 0]
+            stored = await self._client.call(
+                "states.import",
+                timeout_s=_STEP_TIMEOUT_S,
+                name=name,
+                pieces=pieces,
+                replace=replace,
+                continues={
+                    each.key: revisions[each.key] for each in pieces if each.key in revisions
+                },
+            )
+            revisions |= stored.revisions
+        skipped = [key for key, revision in revisions.items() if not revision]
+        return ImportResult(imported=len(revisions) - len(skipped), skipped=skipped)
+
+    async def migrate(
+        self, name: str, *, on_progress: Callable[[MigrationResult], object] | None = None
+    ) -> MigrationResult:
+        """Have each agent run `migrate` and `migrate_entry` where needed, and save the results. The
+        class serves calls meanwhile. `on_progress` gets the counts so far, after each few agents.
+
+        If `remaining` is 0 in the result, the next version can drop both methods. Otherwise,
+        `failed` has the reason for each key.
+
+        Errors: Conflict if the class is stopped.
+        """
+        total = len(await self.sizes(name))
+        done = 0
+        failed: dict[str, str] = {}
+        after = ""
+        while True:
+            page = await self._client.call(
+                "states.migrate", timeout_s=_STEP_TIMEOUT_S, name=name, after=after
+            )
+            done += page.done
+            failed |= page.failed
+            after = page.next
+            remaining = max(total - done, len(failed) + 1) if after else len(failed)
+            result = MigrationResult(done=done, remaining=remaining, failed=dict(failed))
+            if on_progress is not None:
+                on_progress(result)
+            if not after:
+                return result

@@ -1,0 +1,133 @@
+"""The control methods that work on all agents of a program: sizes, export, import and migration."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Annotated, Final
+
+import msgspec
+
+from muster_protocol.control.bases import (
+    DEPLOY_ALL,
+    DEPLOY_NAME,
+    USE_NAME,
+    VIEW,
+    Method,
+    NoParams,
+    Params,
+    Result,
+)
+from muster_protocol.control.programs import AgentsParams
+from muster_protocol.programs.records import ProgramName
+from muster_protocol.types import UInt
+
+PIECE_ENTRIES_MAX: Final = 1_000
+PIECE_BYTES_MAX: Final = 512 * 1024
+"""With a state, so many entries fit both a control frame and a log entry."""
+
+PIECES_MAX: Final = 64
+"""The agents of one request, which the daemon saves at the same time."""
+
+
+class ProgramUsage(Result, frozen=True, kw_only=True):
+    """`stored_bytes`: what the states and entries of a program take of the store. `quota_bytes`: 0
+    if it has no quota. `task`: "removal", "reset" or "rollback" while the cluster works on one.
+    `is_declared`: False once the program is removed."""
+
+    name: str
+    stored_bytes: int
+    quota_bytes: int = 0
+    task: str = ""
+    is_declared: bool = True
+
+
+class UsageResult(Result, frozen=True, kw_only=True):
+    """The programs with saved data, the largest first. `store_bytes`: the size of the whole store,
+    which also has users' keys, code and the cluster's own records."""
+
+    schema: str = "muster.state-usage/1"
+    programs: list[ProgramUsage]
+    store_bytes: int
+    store_bytes_max: int
+
+
+class ClassParams(Params, frozen=True, kw_only=True):
+    """`name`: a program with keyed agents."""
+
+    name: ProgramName
+
+
+class AgentPiece(Result, frozen=True, kw_only=True):
+    """Some entries of an agent. Its last piece also has `saved`, the encoded `SavedState`."""
+
+    schema: str = "muster.agent-piece/1"
+    key: str
+    entries: dict[str, bytes] = {}
+    saved: bytes = b""
+
+
+class ImportParams(ClassParams, frozen=True, kw_only=True):
+    """Store these pieces of different agents. `replace`: also if the agent exists. `continues`: for
+    a piece that is not its agent's first, the revision of the one before."""
+
+    pieces: Annotated[list[AgentPiece], msgspec.Meta(max_length=PIECES_MAX)]
+    replace: bool = False
+    continues: dict[str, UInt] = {}
+
+
+class PiecesResult(Result, frozen=True, kw_only=True):
+    """The revision of each stored piece, by key. An agent that was left alone has 0."""
+
+    schema: str = "muster.agent-pieces/1"
+    revisions: dict[str, int]
+
+
+class ImportResult(Result, frozen=True, kw_only=True):
+    """How many agents were `imported`, and the keys that were `skipped` because they exist."""
+
+    schema: str = "muster.state-import/1"
+    imported: int
+    skipped: list[str]
+
+
+class MigrationPage(Result, frozen=True, kw_only=True):
+    """The outcome for some agents. `done`: so many now fit the present code. `failed`: why the
+    others do not, by key. `next`: `AgentsParams.after` for the next ones; "" after the last."""
+
+    schema: str = "muster.migration-page/1"
+    done: int
+    failed: dict[str, str]
+    next: str
+
+
+class MigrationResult(Result, frozen=True, kw_only=True):
+    """`done`: the agents whose state and entries fit the present code. `remaining`: those that have
+    failed, or have not had their turn yet. `failed`: the reasons, by key."""
+
+    schema: str = "muster.state-migration/1"
+    done: int
+    remaining: int
+    failed: dict[str, str]
+
+
+def pieces_of(key: str, saved: bytes, entries: Mapping[str, bytes]) -> list[AgentPiece]:
+    """Divide an agent into pieces that each fit a message."""
+    parts: list[dict[str, bytes]] = [{}]
+    size = 0
+    for name, value in entries.items():
+        more = len(name.encode()) + len(value)
+        if len(parts[-1]) == PIECE_ENTRIES_MAX or size + more > PIECE_BYTES_MAX:
+            parts.append({})
+            size = 0
+        parts[-1][name] = value
+        size += more
+    last = AgentPiece(key=key, entries=parts.pop(), saved=saved)
+    return [*(AgentPiece(key=key, entries=part) for part in parts), last]
+
+
+STATE_METHODS: Final[Mapping[str, Method]] = {
+    "states.usage": Method("read", VIEW, NoParams, UsageResult),
+    "states.export": Method("items", USE_NAME, ClassParams, AgentPiece),
+    "states.import": Method("command", DEPLOY_ALL, ImportParams, PiecesResult),
+    "states.migrate": Method("idempotent", DEPLOY_NAME, AgentsParams, MigrationPage),
+}
