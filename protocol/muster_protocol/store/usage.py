@@ -12,7 +12,7 @@ It counts states and entries as the store's own limit does, and has a reserve fo
 from __future__ import annotations
 
 import bisect
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 import msgspec
@@ -109,6 +109,16 @@ class Usage:
             self.programs[program] = size
         else:
             del self.programs[program]
+
+    def may_exceed_quota(self, growths: Mapping[str, int]) -> bool:
+        """A quick test that spares nearly all saves the exact one. `growths`: by key."""
+        total = 0
+        for key, growth in growths.items():
+            if growth > 0 and (quota := self.quotas.get(name := owner_of(key))):
+                total += growth
+                if self.programs.get(name, 0) + total > quota:
+                    return True
+        return False
 
     def summary(self, state: KeyValue) -> AgentSummary:
         """The summary of the agent with this stored state."""
