@@ -75,6 +75,7 @@ nav:
       - Write an agent: docs/python/write-an-agent.md
       - Agent state: docs/python/agent-state.md
       - Keyed agents: docs/python/keyed-agents.md
+      - Manage agent data: docs/python/manage-agent-data.md
       - Streams: docs/python/streams.md
       - Turns: docs/python/turns.md
       - Workflows: docs/python/workflows.md
