@@ -54,7 +54,7 @@ class SimOffload:
         disk: SimDisk | None = None,
     ) -> None:
         """`durations_s` is not copied, so a host's disk stays slow when a new process starts.
-        Kinds: "fsync", "read", "snapshot", "recorder", "events"."""
+        Kinds: "fsync", "read", "snapshot", "transfer", "recorder", "events"."""
         self.durations_s = {} if durations_s is None else durations_s
         self._clock = clock
         self._disk = disk

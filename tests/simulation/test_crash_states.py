@@ -487,9 +487,9 @@ def log_goes_before_the_snapshot_is_durable(patch: pytest.MonkeyPatch) -> None:
 def old_snapshot_goes_before_the_new_one_has_its_name(patch: pytest.MonkeyPatch) -> None:
     publish = SnapshotStore._publish
 
-    def hasty(self: SnapshotStore, manifest: Manifest) -> None:
+    def hasty(self: SnapshotStore, name: str, manifest: Manifest) -> None:
         self.remove_older(manifest)
-        publish(self, manifest)
+        publish(self, name, manifest)
 
     patch.setattr(SnapshotStore, "_publish", hasty)
 
