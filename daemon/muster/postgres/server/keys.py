@@ -26,8 +26,9 @@ WATCH_S: Final = 2.5
 
 RETRY_INTERVAL_S: Final = 0.25
 
-STEP_MAX_S: Final = WATCH_S + REQUEST_TIMEOUT_S
-"""A longer gap between two listings is an outage, in which nobody could renew a key."""
+STEP_MAX_S: Final = 8.0
+"""A longer gap between two listings is an outage, in which nobody could renew a key. A watch and an
+election fit into this, so the death of the store's leader does not delay a failover."""
 
 
 class Lifetimes:
