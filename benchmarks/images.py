@@ -84,7 +84,9 @@ def compare(
     results: dict[str, list[tuple[float, float]]] = {}
     for _ in range(args.rounds):
         for name, command in commands(hosts).items():
-            results.setdefault(name, []).append(release(hosts, laptop, command))
+            took_s, ratio = release(hosts, laptop, command)
+            print(f"  {name}: {took_s:.1f} s, {ratio:.2f} times the layer", flush=True)
+            results.setdefault(name, []).append((took_s, ratio))
     for name, rounds in results.items():
         times, ratios = zip(*rounds, strict=True)
         spread = f"{statistics.median(times):.1f} s ({min(times):.1f} to {max(times):.1f})"
