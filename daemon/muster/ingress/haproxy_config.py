@@ -58,6 +58,7 @@ LOG_FORMAT: Final = "slot=%[var(txn.slot)] status=%ST state=%ts"
 CHALLENGE_PATH: Final = "/.well-known/acme-challenge/"
 FIND: Final = f"map_beg({MAP_FILE})"
 PLAIN: Final = "content-type text/plain string"
+REFUSAL: Final = r'content-type text/plain lf-string "Not allowed from %[var(req.client)]\n"'
 
 CONFIG: Final = """\
 global
@@ -163,13 +164,15 @@ CLIENT: Final = """
     http-request set-header x-real-ip %[var(req.client)]
 """
 
+HOP_ADDRESS: Final = "req.fhdr(x-forwarded-for),word(-{},', '),word(1,'[]'),ipmask(32,128)"
+"""Some proxies append a port, and therefore write IPv6 addresses in brackets."""
+
 HOP: Final = """
     http-request set-var(req.hops) int({back}) if is_proxy
     http-request set-var(req.peer) str(open) if is_proxy
-    acl has{back} "req.fhdr(x-forwarded-for),word(-{back},', '),word(1,'[]'),ipmask(32,128)" -m found
+    acl has{back} "{address}" -m found
     http-request set-var(req.peer) str(unknown) if is_open !has{back}
-    http-request set-var(req.text) "req.fhdr(x-forwarded-for),word(-{back},', ')" if is_open
-    http-request set-var(req.client) "var(req.text),word(1,'[]'),ipmask(32,128)" if is_open
+    http-request set-var(req.client) "{address}" if is_open
     http-request set-var(req.hex) var(req.client),hex if is_open
     http-request set-var(req.bits) var(req.hex),length,concat(:,req.hex) if is_open
     http-request set-var(req.peer) var(txn.bank),concat(peer:,req.bits),{find} if is_open
@@ -204,7 +207,7 @@ GUARDS: Final = r"""
     acl is_admitted var(txn.bank),concat(admit:,req.guard,:),concat(,req.bits),{find} -m found
     http-request set-var(req.no) bool(1) if is_guarded !is_visitor or is_guarded !is_admitted
     acl is_refused var(req.no) -m found
-    http-request return status 403 {plain} "This is not allowed from your network.\n" if is_refused
+    http-request return status 403 {refusal} if is_refused
     # A program that has only one path must not get requests for its other ones.
     acl is_part var(txn.bank),concat(part:,req.key),{find} -m found
     http-request return status 400 {plain} "This path leaves its directory.\n" if climbs is_part
@@ -230,14 +233,17 @@ def configuration(
     *, wait_s: float, ask_descriptor: int, log_descriptor: int, closed_port: int, connections: int
 ) -> str:
     """The requests that wait for one site cannot take all of the `connections`."""
-    hops = "".join(HOP.format(find=FIND, back=back) for back in range(1, PROXIES_MAX + 2))
+    hops = "".join(
+        HOP.format(find=FIND, back=back, address=HOP_ADDRESS.format(back))
+        for back in range(1, PROXIES_MAX + 2)
+    )
     head = CONFIG.format(
         connections=connections,
         api=API_SOCKET,
         traffic=TRAFFIC_SOCKET,
         find=FIND,
         client=CLIENT.format(find=FIND, hops=hops),
-        guards=GUARDS.format(find=FIND, plain=PLAIN),
+        guards=GUARDS.format(find=FIND, plain=PLAIN, refusal=REFUSAL),
         close=CLOSE_HEADER,
         challenge=CHALLENGE.format(find=FIND, path=CHALLENGE_PATH),
         request_id=REQUEST_ID,

@@ -220,13 +220,14 @@ class Begin(msgspec.Struct, frozen=True, array_like=True, tag=13):
     """The process's first message on a connection. The daemon then opens another one to the worker,
     for the next process. `supports_cancel`: the process knows `CancelCall`. A daemon that knows it,
     too, sends the same message back, with the socket and the token for its blob server.
-    `saves_in_bulk`: the cluster knows `BulkTransaction`. If it learns that later, the daemon sends
-    the message again."""
+    `saves_in_bulk`: the cluster knows `BulkTransaction`. `stores_large_jobs`: it knows `job_parts`.
+    If it learns either later, the daemon sends the message again."""
 
     supports_cancel: bool = False
     blob_socket: str = ""
     blob_token: str = ""
     saves_in_bulk: bool = False
+    stores_large_jobs: bool = False
 
 
 class ProcessScope(msgspec.Struct, frozen=True, array_like=True, tag=19):
@@ -283,12 +284,24 @@ class AgentOpened(msgspec.Struct, frozen=True, array_like=True, tag=7):
 class OpenShard(msgspec.Struct, frozen=True, array_like=True, tag=15):
     """A shard of a class with keys (`agent_names`) starts here, or has a new connection. Send the
     calls to all of its agents. `patterns`: of the signals that they want, each with the key of one
-    agent in its data. `lists`: also send a `ShardOpened`."""
+    agent in its data. `lists`: also send a `ShardOpened`. `expire_after_s`: send `ExpireAgents` for
+    those that have been idle for so long; 0 for never."""
 
     agent: AgentName
     epoch: UInt
     patterns: tuple[str, ...] = ()
     lists: bool = False
+    expire_after_s: Seconds = 0.0
+
+
+class ExpireAgents(msgspec.Struct, frozen=True, array_like=True, tag=20):
+    """For a shard whose agents expire (`agents.expiry`). `marked`: the revision of its newest mark.
+    `revisions`: delete the agents with these keys, if they sleep and still have this revision."""
+
+    agent: AgentName
+    epoch: UInt
+    marked: UInt
+    revisions: dict[str, UInt] = {}
 
 
 class ShardOpened(msgspec.Struct, frozen=True, array_like=True, tag=16):
@@ -372,7 +385,7 @@ class SignalForAgent(msgspec.Struct, frozen=True, array_like=True, tag=12):
     signal: bytes
 
 
-ToAgent = ShardOpened | EntriesOpened | AgentOpened | StateSaved | SignalForAgent
+ToAgent = ShardOpened | EntriesOpened | AgentOpened | StateSaved | SignalForAgent | ExpireAgents
 """The messages of the daemon about one agent, or one shard."""
 
 Message = (
@@ -395,6 +408,7 @@ Message = (
     | CancelCall
     | EntriesOpened
     | ProcessScope
+    | ExpireAgents
 )
 
 FRAMES: Final[Decoder[tuple[Message, ...]]] = Decoder(tuple[Message, ...])
