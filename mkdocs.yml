@@ -75,6 +75,7 @@ nav:
       - Write an agent: docs/python/write-an-agent.md
       - Agent state: docs/python/agent-state.md
       - Keyed agents: docs/python/keyed-agents.md
+      - Manage agent data: docs/python/manage-agent-data.md
       - Streams: docs/python/streams.md
       - Turns: docs/python/turns.md
       - Workflows: docs/python/workflows.md
@@ -82,6 +83,7 @@ nav:
       - Agent failures: docs/python/agent-failures.md
       - Traces: docs/python/traces.md
       - Test agents: docs/python/test-agents.md
+      - Debug agents: docs/python/debug-agents.md
       - Serve a model: docs/python/serve-a-model.md
       - Dependencies: docs/python/dependencies.md
       - Arguments and results: docs/python/arguments-and-results.md

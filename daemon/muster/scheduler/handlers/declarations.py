@@ -91,7 +91,7 @@ class DeclarationHandlers(LeaderHandlers):
         wanted = await self._completed(params)
         versions = Versions(self._node, records, name)
         while True:  # again if somebody else was faster
-            before = await versions.read()
+            before = await versions.read_to_declare()
             params, wanted = _with_blobs(versions, params, wanted)
             check_code(caller, before, params)
             await _check_kept(records, before, params)
@@ -275,7 +275,9 @@ class DeclarationHandlers(LeaderHandlers):
                 return NO_FENCING
             is_routed = after.routes or (after.redirects and params.name != ingress.NAME)
             if is_routed and not await StoredRecords(self._node).read(PROGRAMS + ingress.NAME):
-                return "no route is served yet: muster ingress enable --address A/P"
+                return (
+                    "no route is served yet: muster ingress enable --address A/P, or --everywhere"
+                )
         volumes = after.task.container.volumes if after.task.container is not None else ()
         local = [volume.partition(":")[0] for volume in volumes if volume.startswith("/")]
         if local and may_move(after) and not (after.task.data or after.task.mounts):
@@ -309,6 +311,8 @@ class DeclarationHandlers(LeaderHandlers):
         programs = {**overview.programs, name: wanted}
         if not takes_address:
             check_address(name, programs, before)
+            if before is not None and ingress.is_issuer(before.task) and ingress.FRONT in programs:
+                fronts.check_no_conversion(before, wanted)
         declare.check_no_overlap(name, programs, before)
         await check_removed(self._node, records, overview, name, wanted)
 
@@ -429,6 +433,8 @@ class DeclarationHandlers(LeaderHandlers):
             if versions.has_data:
                 target = history.with_volume_of(program, target)
             target = await self._permitted_rollback(caller, program, target)
+            if ingress.is_issuer(target.task):
+                fronts.check_no_conversion(program, target)
             await self._check_others(records, name, target)
             target = await claimed(records, versions, name, target)
             has_new_files = target.secrets_id != program.secrets_id
@@ -440,6 +446,8 @@ class DeclarationHandlers(LeaderHandlers):
             if await versions.store(after, await versions.restored(target.number, caller)):
                 message = f"{name} returns to version {target.number}"
                 message += f", and its volume keeps {', '.join(added)}" if added else ""
+                if opened := routes.lost_lists([program], [after]):
+                    message += f"; that version allows more networks for {', '.join(opened)}"
                 break
         await versions.delete_unused(retained)
         return DoneResult(message=message)
