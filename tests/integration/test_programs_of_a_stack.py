@@ -6,6 +6,7 @@ import sys
 import pytest
 
 from muster.node.commands.local_cluster import wait_for
+from testkit.daemons import muster, with_workers
 from testkit.routed_sites import TIMEOUT_S, WEB_SITE, Sites
 
 pytestmark = [
@@ -74,3 +75,31 @@ def test_a_release_spares_the_database_and_a_failed_dump_outlives_its_host(make_
     assert "to bad" in sites.muster("logs", "shop/migrate")
     for command in ("events", "ps"):
         assert "sesame" not in sites.muster(command, "--json")
+
+
+def test_the_lines_of_a_failed_first_migration_are_shown_alone_and_once(make_cluster, tmp_path):
+    node = with_workers(make_cluster(1))
+    (tmp_path / "shop.toml").write_text("""
+        [shop]
+        data = "/srv/shop"
+        [[shop.members]]
+        name = "db"
+        command = ["sh", "-c", "trap 'seq 20; exit' TERM; touch $MUSTER_DATA/up; sleep 600 & wait"]
+        [[shop.members]]
+        name = "migrate"
+        command = ["sh", "-c", "until rm $MUSTER_DATA/up; do sleep 1; done; echo no table; exit 1"]
+        migration = true
+        [[shop.members]]
+        name = "app"
+        command = "sleep 600"
+    """)
+    output = muster(node, "apply", "--yes", str(tmp_path / "shop.toml"), code=1)
+    assert "migrate: no table" in output
+    assert "db: 20" not in output
+
+    def stored(client):
+        lines = client.stream("programs.logs", name="shop", member="migrate", failed=True)
+        return [each.text for each in lines]
+
+    assert wait_for(lambda: node.query(stored), TIMEOUT_S, "no lines").count("no table") == 1
+    assert "whole group: name shop" in muster(node, "data", "ls", "shop/db", code=5)

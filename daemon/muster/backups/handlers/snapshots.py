@@ -29,6 +29,10 @@ from muster_protocol.volumes import archives as a
 REPORT_TIMEOUT_S: Final = 10.0
 """A worker reports with its next renewal. After a second restore, its report may be the same."""
 
+RETAIN_RETRIES: Final = 2
+RETRY_INTERVAL_S: Final = 2.0
+"""A start of the program ends a request for a snapshot, and the next one finds it running."""
+
 
 class SnapshotHandlers(LeaderHandlers):
     """Answers the requests about retained snapshots, on one node."""
@@ -45,14 +49,27 @@ class SnapshotHandlers(LeaderHandlers):
         self, params: ProgramParams, caller: Caller
     ) -> b.SnapshotRetainedResult:
         await until_cluster_version(self._node, features.SNAPSHOT_FILES)
-        name = params.name
+        self._audit.command(caller, "data snapshot", {"program": params.name})
+        retries = RETAIN_RETRIES
+        while True:
+            try:
+                return await self._retain(params.name)
+            except Refused as error:
+                if error.reason != "failed":
+                    raise
+                if not retries:
+                    reason = f"no snapshot of {params.name} is confirmed, and it is safe to retry"
+                    raise Refused("failed", f"{reason}: {error}") from error
+            retries -= 1
+            await self._clock.sleep(RETRY_INTERVAL_S)
+
+    async def _retain(self, name: str) -> b.SnapshotRetainedResult:
         overview = await self._inspected(name)
         if is_gated(overview, name):
             reason = f"a new version of {name} is on trial, and a rollback would discard its data"
             raise Refused("conflict", f"{reason}: wait for its verdict")
         program = overview.programs[name]
         holders = self._holders(overview, name, stale=False)
-        self._audit.command(caller, "data snapshot", {"program": name})
         request = a.ArchiveWanted("retain", name, program.version, program.task, holders.mark)
         # A stopped program replicates nothing, and may start on any of these hosts.
         replies = [await self._retained(node, request) for node in holders.nodes]

@@ -78,7 +78,7 @@ class ProgramLogs:
         if self._first_epoch:  # the store has just answered
             with suppress(Refused):  # the hosts' lines need no quorum
                 collected += await self._stored(but=self._newest)
-        lines = sorted((item for item in collected if item.epoch), key=lambda item: item.wall)
+        lines = self._in_order([item for item in collected if item.epoch])
         if not exists and not lines:
             raise no_program(params.name)
         missing = [item for item in collected if not item.epoch]
@@ -105,7 +105,13 @@ class ProgramLogs:
                 line = LogLine(each.wall, record.slot, record.epoch, each.text, each.is_note)
                 if each.wall >= params.since and (item := self._shown(record.node_name, line)):
                     found[record.node, line] = item
-        return sorted(found.values(), key=lambda item: item.wall)
+        return self._in_order(list(found.values()))
+
+    def _in_order(self, items: list[ProgramLogItem]) -> list[ProgramLogItem]:
+        """Sort by time. One member's lines need no notes that repeat them after those of others."""
+        own = {(each.epoch, each.text) for each in items if self._prefix and not each.is_note}
+        kept = (each for each in items if not (each.is_note and (each.epoch, each.text) in own))
+        return sorted(kept, key=lambda item: item.wall)
 
     def _shown(self, host: str, line: LogLine) -> ProgramLogItem | None:
         """A line as the client gets it; None if it is not wanted."""

@@ -39,6 +39,10 @@ def allocation_of(overview: Overview, name: str) -> Allocation:
 
 def require_volume(overview: Overview, name: str) -> str:
     """This name. Errors: Refused("not-found") if no such program has a volume."""
+    group, _, member = name.partition("/")
+    program = overview.programs.get(group)
+    if program is not None and program.task.data and member in program.task.member_names:
+        raise Refused("not-found", f"the volume belongs to the whole group: name {group}")
     if name not in overview.programs or not overview.programs[name].task.data:
         raise Refused("not-found", f"there is no program {name!r} with data")
     return name

@@ -84,6 +84,9 @@ def test_the_project_of_the_manual_is_built_once_and_then_unchanged(project):
     fake_docker(project.engine, saved_image([b"base", b"new code"]))
     assert "keeps its deployed image" in project.apply(text)
     assert "member web: pushed image: " in project.apply(text, "--build", code=2)
+    Path("maintenance.yaml").write_text(re.findall(r"(?s)```yaml\n(.*?)```", page)[-1])
+    project.apply(text, "maintenance.yaml", "--yes")
+    assert list(project.stored().task.member_names) == ["db", "dump"]
 
 
 def test_a_variable_takes_a_stored_secret_and_an_export_keeps_both_it_and_the_image(project):
