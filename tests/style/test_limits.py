@@ -51,10 +51,12 @@ def daemon(name: str) -> Any:
     return operator.attrgetter(constant)(importlib.import_module(f"muster.{module}"))
 
 
-def reserved(prefix):
+def reserved(prefix, *, is_upkeep=False):
     """The capacity beyond the store's limit for records of this kind."""
     limit = limits.STORE_BYTES_MAX
-    return reserve.limit_for(prefix, exists=True, growth=1, limit=limit) - limit
+    change = {"exists": True, "growth": 1, "is_upkeep": is_upkeep}
+    version = features.QUOTAS.cluster_version
+    return reserve.limit_for(prefix, **change, limit=limit, version=version) - limit
 
 
 def protocol(name: str) -> Any:
@@ -172,7 +174,9 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
     },
     "Store": {
         "size of the store": [limits.STORE_BYTES_MAX, FULL_PERCENT, reserved("\0places/"),
-                              features.RESERVE.cluster_version, reserved("\0states/")],
+                              reserved("\0states/"),
+                              reserved("\0code/") - reserved("\0states/", is_upkeep=True)],
+        "states and entries of one program": [],
         "key": [limits.KEY_BYTES_MAX],
         "value": [limits.VALUE_BYTES_MAX],
         "transaction": [limits.TRANSACTION_MAX, limits.TRANSACTION_MAX,
