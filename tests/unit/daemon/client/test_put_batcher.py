@@ -84,6 +84,7 @@ def test_waiting_puts_are_one_call_and_keep_their_parameters():
 @pytest.mark.parametrize("bad", [{"id": "a\nb"}, {"kind": 5}, {"data": "x" * 63_000}])
 def test_a_bad_job_does_not_fail_the_others(bad):
     producer = Producer(Mails)
+    producer.host.queue.own_entries.encoded.stores_large_jobs = lambda: False
     *ids, error = outcomes(producer, [{"data": 1}, {"data": 2}, {"data": 3}, bad])
     assert isinstance(error, muster.UsageError)
     assert sorted(producer.saved()) == sorted(ids)
@@ -150,6 +151,8 @@ def test_the_queue_has_exactly_the_jobs_whose_puts_have_returned(seed):
     with ThreadPoolExecutor(16) as pool:
         ids = [*pool.map(put, range(len(sizes)))]
     added = {each: number for number, each in enumerate(ids) if each}
-    assert len(added) == len(producer.host.saved) == Mails.jobs_max
-    for each, number in added.items():
-        assert producer.host.call("result", {"id": each})[1]["data"][0] == number
+    assert len(added) == Mails.jobs_max
+    taken = {}
+    while jobs := producer.host.call("take", {"count": 30})[1]:
+        taken |= {job["id"]: job["data"][0] for job in jobs}
+    assert taken == added
