@@ -128,6 +128,10 @@ STORE_BYTES_MAX: Final = 256 * 1024 * 1024
 and a snapshot of it travels in one piece. This is a quarter of the largest snapshot that a follower
 accepts, so the snapshot fits even with its encoding, the clients' sessions and `store.reserve`."""
 
+STORE_KEYS_MAX: Final = 1_000_000
+"""Keys of the store, from cluster version 7 on. Each takes about 380 bytes of memory more than
+`STORE_BYTES_MAX` counts, so millions of tiny entries would exceed the daemon's memory limit."""
+
 TOKEN_CHARACTERS_MAX: Final = 256
 """A token in a client's hello: twice the longest that `access.tokens` makes."""
 

@@ -173,6 +173,7 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
             for fraction in ("OPEN_SOCKETS_FRACTION", "USER_FRACTION")],
     },
     "Store": {
+        "keys and entries in the store": [limits.STORE_KEYS_MAX],
         "size of the store": [limits.STORE_BYTES_MAX, FULL_PERCENT, reserved("\0places/"),
                               reserved("\0states/"),
                               reserved("\0code/") - reserved("\0states/", is_upkeep=True)],

@@ -55,7 +55,7 @@ class Leadership:
     @property
     def is_store_full(self) -> bool:
         registry = self._voter.replica.registry
-        return reserve.is_full(registry.store_bytes, registry.store_bytes_max)
+        return reserve.is_full(registry.used_bytes, registry.store_bytes_max)
 
     def read(self, operation: commands.Operation) -> commands.StoreResult:
         """Read what this node has applied. After `confirm`, that includes every change which was
