@@ -307,8 +307,7 @@ def leader_problems(node: HealthContext) -> Iterator[Problem]:
         )
         yield make_problem(node, "witness", text, "muster raft", host="")
     registry = store.voter.replica.registry
-<<<<<<< ours
-    usage = registry.store_bytes, registry.store_bytes_max
+    usage = registry.used_bytes, registry.store_bytes_max
     for name, quota in sorted(registry.usage.quotas.items()):
         used = registry.usage.programs.get(name, 0)
         if text := nearly_full({f"the quota of {name}": (used, quota)}):
@@ -316,10 +315,6 @@ def leader_problems(node: HealthContext) -> Iterator[Problem]:
             severity = Severity.ERROR if used >= QUOTA_FULL * quota else Severity.WARNING
             yield make_problem(node, f"quota:{name}", text, fix, host="", severity=severity)
     fix = "delete what nobody needs: muster state list, then state reset, rm or kv del"
-=======
-    usage = registry.used_bytes, registry.store_bytes_max
-    fix = "delete what nobody needs: muster kv del, muster state reset, muster rm"
->>>>>>> theirs
     if reserve.is_full(*usage):
         yield make_problem(node, "store", reserve.FULL, fix, host="")
     elif text := nearly_full({"the store of all keys and agents": usage}):
