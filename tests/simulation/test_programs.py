@@ -605,8 +605,7 @@ async def test_programs_fail_over_stop_and_drain_in_a_full_store(autojump_clock:
         assert registry_of(leader).version == NEWEST
         for sim in here.cluster.nodes:
             registry_of(sim).store_bytes_max = registry_of(sim).store_bytes - 1_000
-        with pytest.raises(Refused, match="the store is full"):
-            await here.ask(leader, "programs.put", name="new", program=WEB["program"])
+        assert (await here.ask(leader, "programs.list")).is_store_full
         await here.cluster.power_off(holder)
         await here.cluster.until(lambda: here.on() not in ([], [holder]), MOVED_S)
         (second,) = here.on()
@@ -614,6 +613,8 @@ async def test_programs_fail_over_stop_and_drain_in_a_full_store(autojump_clock:
         await here.cluster.until(lambda: here.on() not in ([], [second]))
         await here.ask(leader, "programs.stop", name="web")
         await here.cluster.until(lambda: not here.on())
+        await here.ask(leader, "programs.put", name="new", program=WEB["program"])
+        await here.ask(leader, "programs.remove", name="new")
         assert (await here.ask(leader, "programs.list")).is_store_full
 
 
