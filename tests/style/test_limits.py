@@ -51,10 +51,12 @@ def daemon(name: str) -> Any:
     return operator.attrgetter(constant)(importlib.import_module(f"muster.{module}"))
 
 
-def reserved(prefix):
+def reserved(prefix, *, is_upkeep=False):
     """The capacity beyond the store's limit for records of this kind."""
     limit = limits.STORE_BYTES_MAX
-    return reserve.limit_for(prefix, exists=True, growth=1, limit=limit) - limit
+    change = {"exists": True, "growth": 1, "is_upkeep": is_upkeep}
+    version = features.QUOTAS.cluster_version
+    return reserve.limit_for(prefix, **change, limit=limit, version=version) - limit
 
 
 def protocol(name: str) -> Any:
@@ -171,8 +173,11 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
             for fraction in ("OPEN_SOCKETS_FRACTION", "USER_FRACTION")],
     },
     "Store": {
+        "keys and entries in the store": [limits.STORE_KEYS_MAX],
         "size of the store": [limits.STORE_BYTES_MAX, FULL_PERCENT, reserved("\0places/"),
-                              features.RESERVE.cluster_version, reserved("\0states/")],
+                              reserved("\0states/"),
+                              reserved("\0code/") - reserved("\0states/", is_upkeep=True)],
+        "states and entries of one program": [],
         "key": [limits.KEY_BYTES_MAX],
         "value": [limits.VALUE_BYTES_MAX],
         "transaction": [limits.TRANSACTION_MAX, limits.TRANSACTION_MAX,
