@@ -1,23 +1,28 @@
-"""Notices that a debugger has paused a thread of this process.
+"""Notices the start of pdb, which pauses only one thread.
 
-Python has no interface for that. `sys.gettrace` knows only the calling thread, and coverage tools
-set it, too. So this looks for the function in which a debugger waits for its user.
+`sys.gettrace` knows only the calling thread, and coverage tools set it, too. pdb raises an auditing
+event when it starts, but none when its user continues.
 """
 
 from __future__ import annotations
 
+import functools
 import sys
-import traceback
-from typing import Final
-
-PROMPTS: Final = (("pdb", "interaction"), ("pydevd", "do_wait_suspend"))
-"""Their modules and names. ipdb and pytest use pdb; VS Code and PyCharm use pydevd."""
 
 
-def is_paused() -> bool:
-    """Whether any thread waits at a breakpoint."""
-    return any(
-        (frame.f_globals.get("__name__"), frame.f_code.co_name) in PROMPTS
-        for newest in sys._current_frames().values()  # noqa: SLF001 (a documented function)
-        for frame, _ in traceback.walk_stack(newest)
-    )
+class PdbStarts:
+    """`count` includes ipdb and pytest's debugger."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        sys.addaudithook(self._on_event)
+
+    def _on_event(self, event: str, _arguments: tuple[object, ...]) -> None:
+        if event == "pdb.Pdb":
+            self.count += 1
+
+
+@functools.cache
+def pdb_starts() -> PdbStarts:
+    """All scenarios share one, since an audit hook cannot be removed."""
+    return PdbStarts()

@@ -7,7 +7,7 @@ Timeouts count both the jumps and the real time of such work. One that expires b
 cancelled directly, and the clock does not move. So the times of plans and timers are exactly the
 same in each run, however slow the host is.
 
-Real time does not count while a debugger has paused any thread.
+Real time does not count while a debugger has paused all threads, nor after pdb has started.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ import trio.testing
 from muster.base.world import TrioClock
 from muster.runtime import asyncio_actions
 from muster.runtime._slots import SLOT_POLL_INTERVAL_S, SlotTable
-from muster.testing._debuggers import is_paused
+from muster.testing._debuggers import pdb_starts
 
 WALL_EPOCH_S: Final = 1_767_225_600.0
 """The wall clock at the start of a scenario: 2026-01-01T00:00:00Z."""
@@ -76,7 +76,7 @@ class Pace(trio.abc.Instrument):
         self._counted_at = time.monotonic(), clock.current_time()
         self._was_busy = False
         self._is_polling = False
-        self._is_paused = False
+        self._pdb_starts = pdb_starts().count
         self._rate = 0.0
         """That of `Speed`. The clock's own rate would go on at a breakpoint."""
 
@@ -124,7 +124,8 @@ class Pace(trio.abc.Instrument):
     def _count(self) -> None:
         real, virtual = self._counted_at
         real_now = time.monotonic()
-        real_s = 0.0 if self._is_paused or real_now - real > PAUSE_S else real_now - real
+        is_paused = pdb_starts().count > self._pdb_starts or real_now - real > PAUSE_S
+        real_s = 0.0 if is_paused else real_now - real
         if self._rate:
             self.clock.jump(real_s * self._rate)
         virtual_now = self.clock.current_time()
@@ -138,7 +139,6 @@ class Pace(trio.abc.Instrument):
 
     def _end_overdue(self) -> None:
         self._is_polling = False
-        self._is_paused = is_paused()
         self._count()
         for scope, due in list(self._timeouts.items()):
             if due <= self._elapsed_s:

@@ -28,8 +28,10 @@ def handle(job):
     breakpoint()
     return "handled"
 
-with Cluster(Thinker, Jobs) as cluster:
+with Cluster(Thinker) as cluster:
     print(cluster.agent("thinker", timeout_s=1.5).call("think", seconds=0))
+
+with Cluster(Jobs) as cluster:
     queue = cluster.queue("jobs")
     id_ = queue.put()
     job = next(queue.work())
@@ -37,6 +39,8 @@ with Cluster(Thinker, Jobs) as cluster:
     consumer.start()
     print(queue.result(id_))
     consumer.join()
+
+with Cluster(Thinker) as cluster:
     try:
         cluster.agent("thinker").call("think", seconds=3600)
     except muster.MusterError:
