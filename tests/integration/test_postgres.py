@@ -23,6 +23,7 @@ pytestmark = [
     ),
 ]
 
+MUSTER = (sys.executable, "-m", "muster.control.cli.main")
 AS_POSTGRES = ("unshare", "--map-user=postgres", "--map-group=postgres")
 """PostgreSQL refuses root, and the real user postgres may be unable to read this clone."""
 
@@ -43,7 +44,7 @@ def test_a_database_serves_stops_in_order_and_returns_from_a_backup(
     hosts: LocalCluster, tmp_path: Path
 ) -> None:
     def muster(line: str, *more: str, code: int = 0) -> str:
-        argv = [sys.executable, "-m", "muster", "--socket", hosts.nodes[1].socket, *line.split()]
+        argv = [*MUSTER, "--socket", hosts.nodes[1].socket, *line.split()]
         done = subprocess.run([*argv, *more], stdin=subprocess.DEVNULL, capture_output=True)
         assert done.returncode == code, done
         return (done.stdout + done.stderr).decode()
