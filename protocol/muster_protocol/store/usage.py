@@ -19,6 +19,7 @@ import msgspec
 
 from muster_protocol.base.wire.framing import Decoder, encode
 from muster_protocol.errors import RemoteError
+from muster_protocol.limits import STORE_BYTES_MAX, STORE_KEYS_MAX
 from muster_protocol.store.commands import AgentSummary, KeyValue
 
 STATES: Final = "\0states/"
@@ -28,6 +29,9 @@ PROGRAMS: Final = "\0programs/"
 
 ENTRY_BYTES: Final = 64
 """The size that an entry adds to its key and value: revisions, lengths and time, encoded."""
+
+QUOTA_BYTES_PER_KEY: Final = STORE_BYTES_MAX // STORE_KEYS_MAX
+"""A quota grants the same fraction of the store's keys as of its bytes."""
 
 _NO_TIMERS: Final = encode(())
 
@@ -63,6 +67,8 @@ class Usage:
         self.programs: dict[str, int] = {}
         """The bytes of the states and entries of each program that has any."""
         self.quotas: dict[str, int] = {}
+        self._keys: dict[str, int] = {}
+        """The number of states and entries of each program that has any."""
         self._entries: dict[str, _Total] = {}
         """By the full name of each agent that has entries."""
 
@@ -71,7 +77,7 @@ class Usage:
         `growth`: by how much the number of keys and the store's size change."""
         if key.startswith(STATES):
             if growth:
-                self._grow(key[len(STATES) :], growth)
+                self._grow(key[len(STATES) :], keys, growth)
         elif key.startswith(ENTRIES):
             self._count_entries(key[len(ENTRIES) :].partition("\0")[0], keys, growth)
         elif key.startswith(PROGRAMS):
@@ -101,14 +107,21 @@ class Usage:
         total.size += growth
         if not total.keys:
             del self._entries[agent]
-        self._grow(agent, growth)
+        self._grow(agent, keys, growth)
 
-    def _grow(self, agent: str, growth: int) -> None:
+    def _grow(self, agent: str, keys: int, growth: int) -> None:
         program = agent.partition("/")[0]
         if size := self.programs.get(program, 0) + growth:
             self.programs[program] = size
+            if keys:
+                self._keys[program] = self._keys.get(program, 0) + keys
         else:
-            del self.programs[program]
+            del self.programs[program], self._keys[program]
+
+    def charged(self, program: str, keys: int = 0, growth: int = 0) -> int:
+        """How much of its quota a program uses up, with so many more keys and bytes."""
+        by_number = (self._keys.get(program, 0) + keys) * QUOTA_BYTES_PER_KEY
+        return max(by_number, self.programs.get(program, 0) + growth)
 
     def may_exceed_quota(self, growths: Mapping[str, int]) -> bool:
         """A quick test that spares nearly all saves the exact one. `growths`: by key."""
@@ -116,7 +129,7 @@ class Usage:
         for key, growth in growths.items():
             if growth > 0 and (quota := self.quotas.get(name := owner_of(key))):
                 total += growth
-                if self.programs.get(name, 0) + total > quota:
+                if self.charged(name, len(growths), total) > quota:
                     return True
         return False
 

@@ -309,7 +309,7 @@ def leader_problems(node: HealthContext) -> Iterator[Problem]:
     registry = store.voter.replica.registry
     usage = registry.used_bytes, registry.store_bytes_max
     for name, quota in sorted(registry.usage.quotas.items()):
-        used = registry.usage.programs.get(name, 0)
+        used = registry.usage.charged(name)
         if text := nearly_full({f"the quota of {name}": (used, quota)}):
             fix = "delete some of its data, or raise its --quota: muster state list"
             severity = Severity.ERROR if used >= QUOTA_FULL * quota else Severity.WARNING
