@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import subprocess
@@ -12,6 +13,8 @@ from pathlib import Path
 import pytest
 
 from muster.node.commands.local_cluster import LocalCluster, wait_for
+from muster.postgres.server import config
+from muster.postgres.server.place import PSQL, Place, run_tool
 from testkit.namespaces import can_make_namespaces, lan, nodes_on
 
 pytestmark = [
@@ -54,19 +57,87 @@ def test_a_database_serves_stops_in_order_and_returns_from_a_backup(
 
     assert muster("postgres create db --pg-version 99", code=1).count("install postgresql-99") == 3
     muster("postgres create db")
-    muster("postgres add db shop --for web")
+    assert "ICU has no locale xx" in muster("postgres add db shop --locale xx", code=1)
+    assert "\\password shop" in muster("postgres add db shop --locale en-US")
+    assert "with another locale" in muster("postgres add db shop --locale de", code=1)
+    muster("postgres add db shop --for web --locale en-US")
+    assert "add --replace" in muster("postgres add db typo --for web", code=8)
+    assert "apple" in query("SELECT least('apple', 'Zebra')")
     query("CREATE TABLE orders AS SELECT 'saved' AS name")
+    muster("postgres psql db -- shop -c", "CREATE EXTENSION pg_stat_statements")
+    muster(f"exec db -- pg_dump --no-owner --no-acl -f {tmp_path}/shop.sql shop")
+    muster("postgres add db moved")
+    muster(
+        "postgres psql db -- moved -1 -v ON_ERROR_STOP=1 -c",
+        "CREATE EXTENSION pg_stat_statements; ALTER ROLE moved SUPERUSER; SET ROLE moved",
+        *("-f", f"{tmp_path}/shop.sql", "-c", "ALTER ROLE moved NOSUPERUSER"),
+    )
     assert "databases/db.tar" in muster(f"backup {tmp_path}/backups")
     muster("postgres psql db -- shop -c", "DROP TABLE orders")
 
+    muster("postgres switchover db")
     muster("stop db")
     logs = muster("logs db")
     assert "received fast shutdown" in logs
     assert "received smart shutdown" not in logs, "the worker has signalled PostgreSQL itself"
     assert "lacks databases/db.tar" in muster(f"backup {tmp_path}/stopped", code=1)
 
+    # All hosts return with old directories, as after a `create` that lacks its `--data`.
+    saved = next(tmp_path.glob("backups/*/databases/db.tar"))
+    for data in tmp_path.glob("n?/data/var/lib/postgresql/muster/db/data"):
+        shutil.rmtree(data)
+        data.mkdir(mode=0o700)
+        subprocess.run(["tar", "--no-same-owner", "-xf", saved, "-C", data], check=True)
+    muster("start db")
+    wait_for(lambda: "behind last known" in muster("logs db"), 120, "old data are not refused")
+    assert "has no primary" in muster("postgres status", code=1)
+
     muster("rm db")
+    shutil.copytree(tmp_path / "backups", tmp_path / "damaged", symlinks=True)
+    with next(tmp_path.glob("damaged/*/databases/db.tar")).open("r+b") as archive:
+        archive.write(b"damage")
+    muster(f"restore {tmp_path}/damaged --only db", code=1)
+    assert "there is no database" in muster("postgres status"), "the restore has begun"
     muster(f"restore {tmp_path}/backups --only db")
     assert "saved" in query("TABLE orders")
     aside = "n?/data/var/lib/postgresql/muster/db/aside-*/PG_VERSION"
     wait_for(lambda: len(list(tmp_path.glob(aside))) == 3, 60, "former data are not kept aside")
+
+
+def test_a_clone_confirms_no_commit_and_a_standby_gives_no_backup(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    binaries = max(Path("/usr/lib/postgresql").glob("*/bin/postgres")).parent
+    variables = {
+        "PATH": f"{binaries}:{os.environ['PATH']}",
+        "MUSTER_POSTGRES": json.dumps({"directory": "/srv/db", "version": 15}),
+        "MUSTER_PROGRAM": "db",
+        "MUSTER_NODE": "n1",
+        "PGHOST": str(tmp_path),
+        "PGDATA": str(tmp_path / "data"),
+        "PGUSER": "postgres",
+    }
+    (tmp_path / config.SERVICE_FILE).write_text(config.KEEPALIVES)
+    for name, value in (variables | config.libpq_variables(Place(variables))).items():
+        monkeypatch.setenv(name, value)
+    tool = sys.executable, "-m", "muster.postgres"
+    primary = tmp_path / "primary"
+    pg_ctl = *AS_POSTGRES, "pg_ctl", "-D", primary, "-l", tmp_path / "log"
+
+    def waiting() -> str:
+        return run_tool(*PSQL, text="SELECT pid FROM pg_stat_activity WHERE wait_event = 'SyncRep'")
+
+    run_tool(*AS_POSTGRES, "initdb", "--no-sync", primary)
+    settings = f"listen_addresses=''\nunix_socket_directories='{tmp_path}'\nfsync=off\n"
+    (primary / "postgresql.auto.conf").write_text(f"{settings}synchronous_standby_names='*'\n")
+    run_tool(*pg_ctl, "start")
+    with subprocess.Popen([*PSQL, "-c", "CREATE TABLE orders ()"]):
+        try:
+            wait_for(waiting, 60, "the commit does not wait")
+            run_tool(*tool, "clone", "--connstring=user=postgres")
+            assert waiting()
+            (primary / "standby.signal").touch()
+            run_tool(*pg_ctl, "restart")
+            assert b"no longer" in subprocess.run([*tool, "backup"], capture_output=True).stderr
+        finally:
+            run_tool(*pg_ctl, "stop", "--mode=immediate")

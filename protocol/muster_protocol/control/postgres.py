@@ -41,13 +41,15 @@ class DatabaseParams(Params, frozen=True, kw_only=True):
 
 class ServerRow(Result, frozen=True, kw_only=True):
     """One server. `role`: primary, standby, starting, waiting or down. `replication`: synchronous,
-    streaming, behind, or "" if it does not stream. `instance`: for `muster exec`."""
+    streaming, behind, or "" if it does not stream. `instance`: for `muster exec`. `is_cut_off`:
+    it cannot reach another server."""
 
     node: str
     role: str
     replication: str = ""
     timeline: int = 0
     instance: str = ""
+    is_cut_off: bool = False
     note: str = ""
 
 
@@ -90,11 +92,13 @@ class UserResult(Result, frozen=True, kw_only=True):
 
 
 class GiveParams(DatabaseParams, frozen=True, kw_only=True):
-    """Each later declaration of `program` gets the URL of `database` as this `secret`."""
+    """Each later declaration of `program` gets the URL of `database` as this `secret`.
+    `dry_run`: store nothing, but refuse if that would take another database from the program."""
 
     database: Annotated[str, msgspec.Meta(pattern=SQL_NAME)]
     program: ProgramName
     secret: SecretName
+    dry_run: bool = False
 
 
 class AwaitBackupParams(DatabaseParams, frozen=True, kw_only=True):

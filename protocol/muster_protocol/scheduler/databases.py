@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
 from muster_protocol.health.problems import Problem
 from muster_protocol.programs.postgres.declaration import is_database, is_database_address
 from muster_protocol.programs.postgres.generations import Database, Report, founding
-from muster_protocol.programs.postgres.servers import primary_of, standbys_of, why_needed
+from muster_protocol.programs.postgres.servers import (
+    closed_ports,
+    primary_of,
+    standbys_of,
+    why_needed,
+)
 from muster_protocol.programs.reasons import Plain, Reason
 from muster_protocol.types import NodeId, Severity
 
 if TYPE_CHECKING:
     from muster_protocol.programs.records import Program
     from muster_protocol.scheduler.decision import Decision
-    from muster_protocol.scheduler.overview import Overview
+    from muster_protocol.scheduler.overview import InstanceView, Overview
     from muster_protocol.scheduler.stored import InstanceKey, StoredPrograms
 
 GRACE_S: Final = 15.0
@@ -29,6 +34,15 @@ def reports_of(overview: Overview, name: str, names: Names) -> dict[str, Report]
     running = (each for each in overview.instances if each.name == name and each.epoch)
     epochs = {names.get(NodeId(each.slot), ""): each.epoch for each in running}
     return overview.databases.get(name, Database()).current(epochs)
+
+
+def primary_first(
+    overview: Overview, names: Names, instances: Sequence[InstanceView]
+) -> list[InstanceView]:
+    """The order in which `muster exec` chooses among the instances of one program. A dump from a
+    standby could lack commits."""
+    primary = primary_of(reports_of(overview, instances[0].name, names))
+    return sorted(instances, key=lambda each: names.get(NodeId(each.slot)) != primary)
 
 
 def why_databases_need(overview: Overview, names: Names, host: str) -> str:
@@ -96,6 +110,9 @@ def findings(
     standbys = standbys_of(reports)
     subject = f"the database {name}"
     logs = f"muster logs {name}"
+    if closed := next(iter(closed_ports(reports).values()), ""):
+        fix = "let the firewalls pass this port between all its hosts"
+        yield "database-port", Severity.WARNING, f"the server of {subject} on {closed}", fix
     if not database.generation and isinstance(reason := founding(database, hosts, reports), str):
         fix = f"bring its hosts back, use muster restore, or muster postgres recover {name}"
         fix = fix if database.has_begun or database.awaits_backup else f"muster explain {name}"
@@ -109,11 +126,21 @@ def findings(
         is_planned = set(late) <= set(_drained(overview, names))
         how = "is behind" if late[0] in reports else "is down"
         fix = f"{logs}; if that host is gone: muster postgres replace {name} {late[0]} NEW"
+        if (report := reports.get(late[0])) and not report.is_serving:
+            how, fix = f"is not ready: {report.note}", logs
         text = f"the standby of {subject} on {late[0]} {how}"
         yield "standby", Severity.INFO if is_planned else Severity.WARNING, text, fix
     if any(each.is_paused for each in reports.values()):
         text = f"{subject} does not fail over, because Patroni is paused"
         yield "patroni", Severity.WARNING, text, f"muster postgres ctl {name} resume"
+    if low := sorted(host for host, each in reports.items() if each.is_disk_low):
+        text = f"the disk of {subject} is almost full on {', '.join(low)}"
+        yield (
+            "database-disk",
+            Severity.WARNING,
+            text,
+            "free space, but never delete files in pg_wal",
+        )
 
 
 def _drained(overview: Overview, names: Names) -> list[str]:

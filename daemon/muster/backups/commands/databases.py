@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import time
+from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -57,10 +58,10 @@ def _save(context: Context, name: str, path: Path) -> m.Part:
     return m.Part(bytes=path.stat().st_size, sha256=digest.hexdigest(), node=row.primary, wall=wall)
 
 
-def check(backup: Path, manifest: m.Manifest) -> None:
-    """Errors: StorageCorrupt, OSError."""
-    for name, part in manifest.databases.items():
-        for _ in m.verified(backup / m.database_file(name), part):
+def check(backup: Path, manifest: m.Manifest, names: Iterable[str] = ()) -> None:
+    """Verify the archives of these databases, or of all. Errors: StorageCorrupt, OSError."""
+    for name in names or manifest.databases:
+        for _ in m.verified(backup / m.database_file(name), manifest.databases[name]):
             pass
 
 

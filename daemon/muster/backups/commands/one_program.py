@@ -144,6 +144,9 @@ class _Restore:
         name = self._args.only
         rows = servers.databases(context).databases
         if not any(row.name == name and row.is_restoring and not row.is_stopped for row in rows):
+            databases.check(
+                self._backup, self.manifest, [name]
+            )  # while the present data still count
             for each, program in programs.items():
                 self.declare(each, program)
             databases.await_backup(context, self._state, name, holds_programs=False)

@@ -15,7 +15,7 @@ from muster.scheduler.commands import retries
 from muster.scheduler.commands.declaring import declared, from_table
 from muster.scheduler.commands.export_tables import mismatch, table_of
 from muster_protocol.control.bases import DoneResult
-from muster_protocol.control.postgres import SQL_NAME
+from muster_protocol.control.postgres import SQL_NAME, DatabaseRow
 from muster_protocol.errors import UsageError
 from muster_protocol.programs.records import NAME, Program
 from muster_protocol.programs.workloads import has_own_process
@@ -23,47 +23,99 @@ from muster_protocol.programs.workloads import has_own_process
 if TYPE_CHECKING:
     import argparse
 
-CREATE: Final = """
+SET_VERIFIER: Final = """
 SET log_statement = none;
 SET log_min_error_statement = panic;
-SELECT 'CREATE ROLE "{name}"' WHERE to_regrole('"{name}"') IS NULL \\gexec
 ALTER ROLE "{name}" LOGIN PASSWORD '{verifier}';
-SELECT 'CREATE DATABASE "{name}" OWNER "{name}"'
+"""
+
+CREATE: Final = """
+SELECT 'CREATE ROLE "{name}" LOGIN' WHERE to_regrole('"{name}"') IS NULL \\gexec
+SELECT 'CREATE DATABASE "{name}" OWNER "{name}" {options}'
     WHERE NOT EXISTS (SELECT FROM pg_database WHERE datname = '{name}') \\gexec
 REVOKE ALL ON DATABASE "{name}" FROM PUBLIC;
 GRANT ALL ON DATABASE "{name}" TO "{name}";
 """
 """Repeating this changes nothing."""
 
+CHECK_LOCALE: Final = """
+\\set VERBOSITY terse
+DO $$ BEGIN
+    IF NOT EXISTS (SELECT FROM pg_collation WHERE collname = '{locale}-x-icu') THEN
+        RAISE 'ICU has no locale {locale}';
+    ELSIF EXISTS (SELECT FROM pg_database WHERE datname = '{name}'
+            AND {column} IS DISTINCT FROM '{locale}') THEN
+        RAISE 'the database {name} exists with another locale';
+    END IF;
+END $$;
+"""
+"""A locale of the C library could be missing on the next primary, which then accepts no client."""
 
-def add(args: argparse.Namespace, context: Context) -> int:
-    """Returns the exit code."""
-    if not args.programs:
-        raise UsageError("name the program that gets the URL with --for")
+ICU_SINCE: Final = 15
+DATLOCALE_SINCE: Final = 17
+
+
+def _check_options(args: argparse.Namespace, secret: str) -> None:
+    if not args.programs and (args.new_password or args.replace or args.secret is not None):
+        raise UsageError("--secret, --replace and --new-password have no effect without --for")
     if not re.match(SQL_NAME, args.database):
         rule = "use lowercase letters, digits and _, and none of PostgreSQL's own names"
         raise UsageError(f"{args.database!r} cannot name a database: {rule}")
-    for name in (*args.programs, args.secret):
+    for name in (*args.programs, secret):
         if not re.match(NAME, name):
             raise UsageError(f"{name!r} cannot name a program or a secret")
+    if args.locale is not None and not re.fullmatch("[A-Za-z0-9-]+", args.locale):
+        raise UsageError(f"--locale takes a language tag such as en-US, not {args.locale!r}")
+
+
+def creation_script(name: str, locale: str | None, version: int) -> str:
+    """Errors: UsageError."""
+    if locale is None:
+        return CREATE.format(name=name, options="")
+    if version < ICU_SINCE:
+        raise UsageError(f"--locale needs PostgreSQL {ICU_SINCE} or later")
+    column = "daticulocale" if version < DATLOCALE_SINCE else "datlocale"
+    check = CHECK_LOCALE.format(name=name, locale=locale, column=column)
+    options = f'TEMPLATE template0 LOCALE_PROVIDER icu ICU_LOCALE "{locale}"'
+    return check + CREATE.format(name=name, options=options)
+
+
+def add(args: argparse.Namespace, context: Context) -> int:
+    """Returns the exit code."""
+    secret = "database-url" if args.secret is None else args.secret
+    _check_options(args, secret)
     context.require("postgres.user")
     programs = declared_programs(context)
+    which = {"name": args.name, "database": args.database}
     for name in args.programs:
         if name in programs and not has_own_process(programs[name].task):
             raise UsageError(f"{name} is a unit or an address, which cannot have secrets")
+        if not args.replace:
+            context.client.call("postgres.give", program=name, secret=secret, dry_run=True, **which)
     row = servers.until(context, args.name, lambda each: each.is_writable)
-    which = {"name": args.name, "database": args.database}
+    script = creation_script(args.database, args.locale, row.version)
+    servers.run_beside(context, row, row.primary, PSQL, pieces=[script.encode()])
+    if not args.programs:
+        return _show_without_password(context, row, args.database)
     user = context.client.call("postgres.user", is_new=args.new_password, **which)
-    script = CREATE.format(name=args.database, verifier=user.verifier).encode()
-    servers.run_beside(context, row, row.primary, PSQL, pieces=[script])
+    script = SET_VERIFIER.format(name=args.database, verifier=user.verifier)
+    servers.run_beside(context, row, row.primary, PSQL, pieces=[script.encode()])
     programs = declared_programs(context)
     for name in args.programs:
-        context.client.call("postgres.give", program=name, secret=args.secret, **which)
+        context.client.call("postgres.give", program=name, secret=secret, **which)
         if not _deploy_again(context, name, programs.get(name)):
             context.terminal.note(f"{name} gets the secret when you deploy it")
     owners = ", ".join(args.programs)
-    message = f"the URL of the database {args.database} is the secret {args.secret} of {owners}"
+    message = f"the URL of the database {args.database} is the secret {secret} of {owners}"
     context.show(DoneResult(message=message), render.done)
+    return Exit.OK
+
+
+def _show_without_password(context: Context, row: DatabaseRow, database: str) -> int:
+    """For a client outside the cluster. psql asks for its password, and sends only a hash."""
+    context.show(DoneResult(message=f"the database {database} and its owner exist"), render.done)
+    command = f"muster postgres psql {row.name} -- -c '\\password {database}'"
+    context.terminal.note(f"next: add --for PROGRAM, or choose a password with {command}")
     return Exit.OK
 
 

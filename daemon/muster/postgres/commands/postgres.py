@@ -79,10 +79,15 @@ def _add_arguments(parser: Parser) -> None:
         dest="programs",
         metavar="PROGRAM",
         action="append",
+        default=[],
         help="a program or a compose project, which need not exist yet (repeatable)",
     )
+    parser.add_argument("--secret", help="name of the secret (default: database-url)")
     parser.add_argument(
-        "--secret", default="database-url", help="name of the secret (default: database-url)"
+        "--replace", action="store_true", help="also if that secret has another database's URL"
+    )
+    parser.add_argument(
+        "--locale", metavar="TAG", help="sort text as in this ICU locale (default: by code point)"
     )
     parser.add_argument(
         "--new-password",

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Callable, Iterable, Sequence
-from functools import partial
 from typing import Final
 
 from muster.client._exec import ExecSession
@@ -49,7 +48,8 @@ def until(context: Context, name: str, is_done: Callable[[DatabaseRow], object])
     while not is_done(row := database(context, name)):
         if row.is_stopped:
             raise waiting.NotDone(f"the database {name} is stopped", f"muster start {name}")
-        is_cloning = row.primary and any(each.role == "starting" for each in row.servers)
+        starting = [each for each in row.servers if each.role == "starting" and not each.is_cut_off]
+        is_cloning = row.primary and starting
         if waiting.now() - began > (CLONE_TIMEOUT_S if is_cloning else STALL_TIMEOUT_S):
             reason = next(iter(row.problems), f"the database {name} is not ready")
             raise waiting.NotDone(reason, f"muster postgres status {name}")

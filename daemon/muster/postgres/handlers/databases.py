@@ -12,13 +12,14 @@ from muster.scheduler.handlers.given_secrets import given_key
 from muster.scheduler.handlers.leader import LeaderHandlers
 from muster_protocol.control import postgres as p
 from muster_protocol.control.bases import DoneResult
-from muster_protocol.errors import Refused
+from muster_protocol.errors import LocalError, Refused
 from muster_protocol.programs.postgres import generations as g
 from muster_protocol.programs.postgres.declaration import is_database, settings_of
-from muster_protocol.programs.postgres.servers import primary_of, standbys_of
-from muster_protocol.programs.records import Program
+from muster_protocol.programs.postgres.servers import closed_ports, primary_of, standbys_of
+from muster_protocol.programs.records import DECODERS, PROGRAMS, Program
 from muster_protocol.scheduler.databases import findings, reports_of
 from muster_protocol.scheduler.overview import Overview
+from muster_protocol.scheduler.secret_files import unseal
 from muster_protocol.store.commands import Put
 from muster_protocol.types import Address, NodeId
 
@@ -62,6 +63,7 @@ class DatabaseHandlers(LeaderHandlers):
                 replication=standbys.get(host, ""),
                 timeline=report.timeline,
                 instance=instances[host].slot,
+                is_cut_off=host in closed_ports(reports),
                 note=report.note,
             )
 
@@ -103,12 +105,33 @@ class DatabaseHandlers(LeaderHandlers):
         user = params.database
         stored = StoredDatabase(self._node, params.name)
         await stored.read()
+        if params.dry_run:
+            if await self._has_other_url(stored, params):
+                reason = f"{params.program} has another database in its secret {params.secret}"
+                raise Refused("conflict", f"{reason}: name another --secret, or add --replace")
+            return DoneResult(message="")
         self._audit.command(caller, "postgres add", {"program": params.program, "database": user})
         password = (await stored.credentials([user])).passwords[user]
         url = self._url(stored.program, f"{user}:{password}", user)
         key = given_key(params.program, params.secret)
         await stored.records.write(key, stored.sealed(key, url.encode()))
         return DoneResult(message=f"{params.program} gets the URL as its secret {params.secret}")
+
+    async def _has_other_url(self, stored: StoredDatabase, params: p.GiveParams) -> bool:
+        """A database stays the same while either its password or one of its addresses does."""
+        key = given_key(params.program, params.secret)
+        if (given := await stored.records.read(key)) is None:
+            entry = await stored.records.read(PROGRAMS + params.program)
+            own = DECODERS[PROGRAMS].decode(entry.value).task.secrets if entry else ()
+            return any(each.rpartition("/")[2] == params.secret for each in own)
+        try:
+            user, password, servers = _parts(unseal(self._node.keys(), key, given.value).decode())
+        except LocalError:  # it is from another cluster, so the program does not get it
+            return False
+        if user != params.database:
+            return True
+        has_moved = servers.isdisjoint(_parts(self._url(stored.program, user, user))[2])
+        return has_moved and password != (await stored.credentials([])).passwords.get(user)
 
     async def postgres_await_backup(
         self, params: p.AwaitBackupParams, caller: Caller
@@ -138,3 +161,10 @@ class DatabaseHandlers(LeaderHandlers):
             if await stored.found(g.Founding(host, params.source, heirs)):
                 self._audit.command(caller, "postgres recover", {"program": name, "node": host})
                 return DoneResult(message=f"{name} goes on from {host}")
+
+
+def _parts(url: str) -> tuple[str, str, set[str]]:
+    """Its user, password and servers. `urlsplit` refuses a list of IPv6 addresses."""
+    login, _, servers = url.split("/")[2].partition("@")
+    user, _, password = login.partition(":")
+    return user, password, set(servers.split(","))

@@ -37,6 +37,7 @@ PATRONI_CONFIG: Final = {
     "synchronous_mode_strict": True,
     # A synchronous standby has each confirmed commit, however many unconfirmed bytes it lacks.
     "maximum_lag_on_failover": 2**50,
+    "check_timeline": True,  # the key `sync` names hosts, which may return with an old directory
     "postgresql": {
         "use_pg_rewind": True,
         "remove_data_directory_on_rewind_failure": True,
@@ -46,6 +47,10 @@ PATRONI_CONFIG: Final = {
             "wal_retrieve_retry_interval": "1s",
             "wal_keep_size": "1GB",
             "max_slot_wal_keep_size": "8GB",
+            # The sessions of a dead host would keep their locks and connections for two hours.
+            "tcp_keepalives_idle": 30,
+            "tcp_keepalives_interval": 10,
+            "tcp_keepalives_count": 3,
         },
     },
 }
@@ -109,13 +114,13 @@ class StoredDatabase:
     async def found(self, founding: g.Founding) -> bool:
         """Begin a generation, whose keys replace the earlier ones. False after a lost race."""
         generation = self._random_text()
-        keys = [each.key for each in await self.records.list_prefix(f"{g.PATRONI}{self._name}/")]
+        keys = {x.key: x.value for x in await self.records.list_prefix(f"{g.PATRONI}{self._name}/")}
         config = g.patroni_key(self._name, generation, g.CONFIG_KEY)
         sync = {"leader": founding.founder, "sync_standby": None}
         return await self.store(
             founding.record(self.database, generation),
             *(Delete(key) for key in keys if key != config),
-            *([] if config in keys else [_put(config, PATRONI_CONFIG)]),
+            _put(config, _resumed(keys[config]) if config in keys else PATRONI_CONFIG),
             _put(g.patroni_key(self._name, generation, "sync"), sync),
         )
 
@@ -128,7 +133,7 @@ class StoredDatabase:
             entry = await self.records.read(key)
             before = None
             if entry is not None:
-                # A founder sets its passwords, so a restore can do without the former secret.
+                # A new primary sets its passwords, so a restore can do without the former secret.
                 is_founded = any(x.role == "primary" for x in self.database.reports.values())
                 with contextlib.nullcontext() if is_founded else contextlib.suppress(LocalError):
                     opened = unseal(node.keys(), key, entry.value)
@@ -152,6 +157,12 @@ class StoredDatabase:
 
 def no_database(name: str) -> Refused:
     return Refused("not-found", f"there is no database {name!r}: see muster postgres status")
+
+
+def _resumed(config: bytes) -> dict[str, object]:
+    """A paused Patroni would start no server."""
+    settings = msgspec.json.decode(msgspec.json.decode(config, type=PatroniValue).value)
+    return {key: value for key, value in settings.items() if key != "pause"}
 
 
 def _put(key: str, content: object) -> Put:

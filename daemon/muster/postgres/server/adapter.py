@@ -61,6 +61,8 @@ class Adapter(socketserver.ThreadingTCPServer):
         self.address = f"127.0.0.1:{self.server_address[1]}"
         self.heard_at: float | None = None
         """When Patroni has last begun a cycle, whether the store has answered or not."""
+        self.is_restarting = False
+        """A new Patroni controls the running server only once it has read its keys."""
 
     def user_of(self, header: str) -> str:
         for user in ("patroni", "patronictl"):
@@ -130,7 +132,7 @@ class _Handler(BaseHTTPRequestHandler):
             self.close_connection = True
             raise _Refusal(Code.DENIED)
         self.connection.settimeout(None)
-        if user == "patroni":
+        if user == "patroni" and not adapter.is_restarting:
             adapter.heard_at = time.monotonic()
         url = urlsplit(self.path)
         body = self.rfile.read(int(self.headers.get("Content-Length", 0))).decode()
@@ -141,6 +143,8 @@ class _Handler(BaseHTTPRequestHandler):
             raise _Refusal(Code.DENIED, "this is the key of another database")
         asked = dict(parse_qsl(f"{url.query}&{body}", keep_blank_values=True))
         node, index = self._of_key(key.strip("/"), asked)
+        if user == "patroni":
+            adapter.is_restarting = False
         return json.dumps({"action": self.command.lower(), "node": node}), index
 
     def _of_key(self, key: str, asked: Mapping[str, str]) -> tuple[dict[str, Any], int]:

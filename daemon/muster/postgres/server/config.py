@@ -20,10 +20,19 @@ from muster_protocol.types import Address
 
 HBA_FILE: Final = "pg_hba.conf"
 
+SERVICE_FILE: Final = "pg_service.conf"
+KEEPALIVES: Final = "[muster]\nkeepalives_idle=10\nkeepalives_interval=5\nkeepalives_count=4\n"
+"""If its source loses power, a rewind or a clone would otherwise wait for two hours. Patroni passes
+no such options on, so they are the defaults of libpq."""
+
+
+def libpq_variables(place: Place) -> dict[str, str]:
+    return {"PGSERVICEFILE": str(place.runtime / SERVICE_FILE), "PGSERVICE": "muster"}
+
 
 def write_config(place: Place, host: str, adapter: Adapter, secrets: ServerSecretsResult) -> None:
     """JSON is valid YAML."""
-    for name, content in secrets.files.items():
+    for name, content in (secrets.files | {SERVICE_FILE: KEEPALIVES}).items():
         (place.runtime / name).write_text(content)
     for user in ("patroni", "patronictl"):
         etcd = {"host": adapter.address, "username": user, "password": adapter.password}

@@ -15,12 +15,16 @@ import shutil
 import subprocess
 import time
 from pathlib import Path
+from typing import Final
 
 from muster.base.atomic_files import replacing, sync_directory
-from muster.postgres.server.place import PSQL, Place, log, run_tool
+from muster.postgres.server.place import PSQL, WAL_SEGMENT, Place, log, run_tool
 from muster_protocol.errors import LocalError
 from muster_protocol.programs.postgres.declaration import MARKER
 from muster_protocol.programs.postgres.generations import Database
+
+CLONE_STALL_TIMEOUT_S: Final = 300
+"""A clone saturates its disk, so it may stall for longer than a standby may."""
 
 
 def enter_generation(place: Place, database: Database) -> None:
@@ -37,7 +41,7 @@ def enter_generation(place: Place, database: Database) -> None:
         _mark(place.incoming, database.generation)
         _move_in(place)
     else:
-        _set_aside(place)
+        set_aside(place)
 
 
 def _mark(data: Path, generation: str) -> None:
@@ -52,7 +56,8 @@ def _emptied(directory: Path) -> Path:
     return directory
 
 
-def _set_aside(place: Place) -> None:
+def set_aside(place: Place) -> None:
+    """Rename the data directory of a stopped server, so that Patroni clones a new one."""
     if place.data.exists() and any(place.data.iterdir()):
         moment = time.strftime("%Y-%m-%dT%H%M%SZ", time.gmtime())
         aside = place.data.rename(place.directory / f"aside-{moment}-{os.urandom(2).hex()}")
@@ -61,28 +66,41 @@ def _set_aside(place: Place) -> None:
 
 
 def _move_in(place: Place) -> None:
-    _set_aside(place)
+    set_aside(place)
     place.incoming.rename(place.data)
     sync_directory(place.directory)
 
 
 def clone(place: Place, options: list[str]) -> None:
-    """Patroni's method to create a standby. Its own would leave half a clone after a crash."""
+    """Patroni's method to create a standby. Its own would leave half a clone after a crash.
+
+    With a slot, the clone would acknowledge WAL. A primary without standbys lets any client do
+    that, so it would confirm commits that no second server has.
+    """
     source = dict(each.split("=", 1) for each in options if "=" in each)["--connstring"]
     target = _emptied(place.incoming)
-    run_tool("pg_basebackup", "--no-password", "--checkpoint=fast", "-d", source, "-D", target)
+    source += f" options=-cwal_sender_timeout={CLONE_STALL_TIMEOUT_S}s"
+    flags = "--no-password", "--no-slot", "--checkpoint=fast"
+    run_tool("pg_basebackup", *flags, "-d", source, "-D", target)
     _move_in(place)
 
 
 def write_backup() -> None:
     """Write a tar archive with its WAL to standard output. The WAL comes last, so a temporary slot
-    retains it meanwhile."""
-    slot = f"SELECT pg_create_physical_replication_slot('backup_{os.getpid()}', true, true);"
+    retains it meanwhile. The archive of a standby could lack commits, and cannot be unpacked."""
+    script = f"""
+        SELECT pg_create_physical_replication_slot('backup_{os.getpid()}', true, true) \\gset
+        SELECT count(set_config(name, '0', false)) FROM pg_settings
+            WHERE name = 'idle_session_timeout' \\gset
+        SELECT pg_is_in_recovery();
+    """  # noqa: S608 (a number)
     with subprocess.Popen(PSQL, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as psql:
         assert psql.stdout is not None
-        print(slot, file=psql.stdin, flush=True)
-        if not psql.stdout.readline():
+        print(script, file=psql.stdin, flush=True)
+        if not (in_recovery := psql.stdout.readline().strip()):
             raise LocalError("the server retains no WAL for the backup")
+        if in_recovery != "f":
+            raise LocalError("this server is no longer the primary")
         argv = "pg_basebackup", "-D-", "--format=tar", "--wal-method=fetch", "--checkpoint=fast"
         if subprocess.call(argv):
             raise LocalError("pg_basebackup failed")
@@ -104,7 +122,7 @@ def wal_end(place: Place) -> tuple[int, int]:
     """The timeline and the position of the last record of a stopped server; zeros if it has none.
     The segments with the highest names may be recycled ones, in which nothing is valid."""
     wal = place.data / "pg_wal"
-    segments = (each.name for each in wal.iterdir() if re.fullmatch("[0-9A-F]{24}", each.name))
+    segments = (each.name for each in wal.iterdir() if WAL_SEGMENT.fullmatch(each.name))
     for name in sorted(segments, reverse=True):
         timeline, high, number = (int(name[at : at + 8], 16) for at in (0, 8, 16))
         start = f"{high:X}/{number * (wal / name).stat().st_size:X}"

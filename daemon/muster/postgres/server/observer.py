@@ -11,11 +11,11 @@ import ssl
 import time
 from typing import Any, Final
 
-from muster.postgres.server.patroni import Patroni
-from muster.postgres.server.place import Place, log
+from muster.postgres.server.patroni import Patroni, open_segment
+from muster.postgres.server.place import PSQL, Place, log, run_tool
 from muster_protocol.control.postgres import PatroniKeysResult, ServerOrdersResult
-from muster_protocol.programs.postgres.generations import Report, Standby
-from muster_protocol.programs.postgres.servers import primary_of, standbys_of
+from muster_protocol.programs.postgres.generations import CONFIG_KEY, Report, Standby
+from muster_protocol.programs.postgres.servers import primary_of
 
 REPLY_TIMEOUT_S: Final = 5.0
 
@@ -25,6 +25,8 @@ meanwhile."""
 
 STUCK_S: Final = 60.0
 """A standby that neither streams nor replays for so long lacks WAL that the primary has dropped."""
+
+STREAMS: Final = "SELECT pid FROM pg_stat_wal_receiver WHERE status = 'streaming'"
 
 
 class Observer:
@@ -39,11 +41,12 @@ class Observer:
         self._tls.load_cert_chain(place.runtime / "server.pem")
         self._status: dict[str, Any] = {}
         self._position: object = None
+        self._segment = ""
         self._moved_at = time.monotonic()
 
-    def _request(self, method: str, path: str, body: str | None = None) -> bytes:
+    def _request(self, method: str, path: str, body: str | None = None, *, host: str = "") -> bytes:
         connection = http.client.HTTPSConnection(
-            self._host,
+            host or self._host,
             self._place.settings.patroni_port,
             timeout=REPLY_TIMEOUT_S,
             context=self._tls,
@@ -59,47 +62,81 @@ class Observer:
             self._status = {"state": "Patroni does not answer"}
         return report_of(self._status, self._patroni.keys.newest, self._place.generation())
 
-    def repair(self, orders: ServerOrdersResult) -> None:
-        """Let Patroni clone a standby again that cannot catch up. Two other servers have each
-        commit then. Errors: OSError, HTTPException."""
+    def closed_ports(self, orders: ServerOrdersResult) -> dict[str, int]:
+        """For each other running server that this one cannot reach, the port. If only Patroni's is
+        blocked, all seems well until a switchover or the failsafe mode needs it."""
+        closed = {}
+        for host, report in orders.database.reports.items():
+            if host != self._place.node and host in orders.hosts and report.is_serving:
+                port = self._place.settings.port
+                try:
+                    socket.create_connection((orders.hosts[host], port), REPLY_TIMEOUT_S).close()
+                    port = self._place.settings.patroni_port
+                    self._request("GET", "/liveness", host=orders.hosts[host])
+                except (OSError, http.client.HTTPException):
+                    closed[host] = port
+        return closed
+
+    def is_stuck(self, orders: ServerOrdersResult, *, now: float) -> bool:
+        """Whether this standby cannot catch up, and no failover depends on it. Errors: LocalError,
+        OSError."""
         place = self._place
         reports = orders.database.reports
         primary = primary_of(reports)
         position = self._status.get("xlog", {}).get("replayed_location")
-        now = time.monotonic()
         if (
-            "synchronous" not in standbys_of(reports).values()
+            primary not in orders.hosts
             or place.node in (primary, *reports[primary].standbys)
+            or place.node.lower() in _promotable(self._patroni.keys.newest)
             or reports[primary].is_paused
             or position != self._position
             or self._patroni.is_copying
         ):
             self._position = position
+            self._segment = ""
             self._moved_at = now
-        elif now - self._moved_at > STUCK_S and primary in orders.hosts:
+        elif (segment := open_segment(place)) > self._segment:
+            self._segment = segment
+            self._moved_at = now
+        elif now - self._moved_at > STUCK_S:
             self._moved_at = now
             source = orders.hosts[primary], place.settings.port
             socket.create_connection(source, REPLY_TIMEOUT_S).close()  # else a clone would fail
-            reply = self._request("POST", "/reinitialize", '{"force": true}').decode()
-            log(f"this standby cannot catch up, so it needs a new clone: {reply}")
+            # The report of a primary whose daemon is down may be old.
+            return not (position and run_tool(*PSQL, text=STREAMS, timeout_s=REPLY_TIMEOUT_S))
+        return False
+
+    def reinitialize(self) -> None:
+        """Let Patroni delete the data, and clone them again. Errors: OSError, HTTPException."""
+        log(self._request("POST", "/reinitialize", '{"force": true}').decode())
+
+
+def _content(listing: PatroniKeysResult, key: str) -> Any:
+    return json.loads(listing.keys[key][1].value or "{}") if key in listing.keys else {}
+
+
+def _promotable(listing: PatroniKeysResult) -> list[str]:
+    """The hosts that have each confirmed commit, in lowercase."""
+    sync = _content(listing, "sync")
+    return ",".join(sync.get(each) or "" for each in ("leader", "sync_standby")).lower().split(",")
 
 
 def report_of(status: dict[str, Any], listing: PatroniKeysResult, generation: str) -> Report:
     """`status`: Patroni's reply. A standby counts as synchronous once Patroni would promote it."""
 
-    def content(key: str) -> Any:
-        return json.loads(listing.keys[key][1].value or "{}") if key in listing.keys else {}
-
     def state_of(row: dict[str, Any]) -> Standby:
         host = row["application_name"]
-        named = (content("sync").get("sync_standby") or "").lower().split(",")
-        if row["sync_state"] in ("sync", "quorum") and host.lower() in named:
+        if row["sync_state"] in ("sync", "quorum") and host.lower() in _promotable(listing):
             return "synchronous"
-        lag_bytes = status["xlog"]["location"] - content(f"members/{host}").get("xlog_location", 0)
+        position = _content(listing, f"members/{host}").get("xlog_location", 0)
+        lag_bytes = status["xlog"]["location"] - position
         return "streaming" if row["state"] == "streaming" and lag_bytes < BEHIND_BYTES else "behind"
 
+    is_paused = bool(_content(listing, CONFIG_KEY).get("pause"))
     if status["state"] != "running" or "xlog" not in status:
-        return Report(role="starting", generation=generation, note=status["state"])
+        return Report(
+            role="starting", generation=generation, is_paused=is_paused, note=status["state"]
+        )
     is_primary = status["role"] in ("master", "primary")
     rows = status.get("replication", ()) if is_primary else ()
     return Report(
@@ -107,6 +144,6 @@ def report_of(status: dict[str, Any], listing: PatroniKeysResult, generation: st
         generation=generation,
         timeline=status.get("timeline") or 0,
         standbys={x["application_name"]: state_of(x) for x in rows if x["usename"] == "replicator"},
-        is_paused=bool(status.get("pause")),
+        is_paused=is_paused,
         note="a changed setting needs a restart" if status.get("pending_restart") else "",
     )

@@ -15,13 +15,15 @@ import subprocess
 import sys
 import threading
 import time
+from pathlib import Path
 from typing import IO, Final
 
 import psutil
 
 from muster.base.lease_timer import LeaseTimer
 from muster.postgres.server.adapter import Adapter
-from muster.postgres.server.place import Place, log
+from muster.postgres.server.config import libpq_variables
+from muster.postgres.server.place import WAL_SEGMENT, Place, log
 from muster_protocol.programs.postgres.generations import CONFIG_KEY
 
 POLL_INTERVAL_S: Final = 0.5
@@ -60,7 +62,8 @@ class Patroni:
     def _start(self) -> subprocess.Popen[bytes]:
         self._started_at = time.monotonic()
         argv = "patroni", str(self._place.runtime / "patroni.yml")
-        process = subprocess.Popen(argv, stderr=subprocess.PIPE)  # noqa: S603 (fixed words)
+        environ = os.environ | libpq_variables(self._place)
+        process = subprocess.Popen(argv, env=environ, stderr=subprocess.PIPE)  # noqa: S603 (fixed words)
         threading.Thread(target=_copy_log, args=[process.stderr], daemon=True).start()
         return process
 
@@ -77,6 +80,7 @@ class Patroni:
             if (code := self._process.poll()) is not None:
                 log(f"Patroni has ended with {code}, and starts again")
                 time.sleep(RESTART_DELAY_S)
+                self._adapter.is_restarting = self._adapter.heard_at is not None
                 self._process = self._start()
         self._timer.set(None)
 
@@ -111,8 +115,14 @@ class Patroni:
         self._is_stopping.set()
         self._watchdog.join()
         self._process.terminate()
+        now = time.monotonic()
+        left_s = (self._adapter.heard_at or now) + self._ttl_s() - MARGIN_S - now
         try:
-            self._process.wait(STOP_TIMEOUT_S)
+            self._process.wait(min(left_s, STOP_TIMEOUT_S))
+        except subprocess.TimeoutExpired:  # it may hang, and a second request does no harm
+            signal_postmaster(self._place, signal.SIGINT)
+        try:
+            self._process.wait(now + STOP_TIMEOUT_S - time.monotonic())
         except subprocess.TimeoutExpired:
             log("Patroni does not stop, so it is killed")
         else:  # a paused Patroni leaves PostgreSQL running
@@ -127,6 +137,26 @@ def postgres_processes(place: Place) -> list[psutil.Process]:
     """PostgreSQL is no child of Patroni, but all its processes work in the data directory."""
     own = {"name": "postgres", "cwd": os.path.realpath(place.data)}
     return [each for each in psutil.process_iter(list(own)) if each.info == own]
+
+
+def runs_as_primary(place: Place) -> bool:
+    """Whether PostgreSQL accepts clients and is no standby, by its own files."""
+    try:
+        is_ready = (place.data / "postmaster.pid").read_text().split()[-1:] == ["ready"]
+    except FileNotFoundError:
+        return False
+    is_standby = (place.data / "standby.signal").exists()
+    return is_ready and not is_standby and bool(postgres_processes(place))
+
+
+def open_segment(place: Place) -> str:
+    """The newest WAL segment that PostgreSQL has open, or "". This shows the progress of a recovery
+    that accepts no clients yet."""
+    names: list[str] = []
+    for process in postgres_processes(place):
+        with contextlib.suppress(psutil.Error):  # it has ended meanwhile
+            names += (Path(each.path).name for each in process.open_files())
+    return max(filter(WAL_SEGMENT.fullmatch, names), default="")
 
 
 def signal_postmaster(place: Place, number: int) -> list[psutil.Process]:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import fcntl
 import ipaddress
+import re
+import shutil
 import subprocess
 from collections.abc import Mapping
 from pathlib import Path
@@ -15,6 +17,10 @@ from muster_protocol.errors import LocalError
 from muster_protocol.programs.postgres.declaration import MARKER, Settings
 
 PSQL: Final = ("psql", "-XAtq", "--set=ON_ERROR_STOP=1", "--dbname=postgres")
+WAL_SEGMENT: Final = re.compile("[0-9A-F]{24}")
+
+FREE_BYTES_MIN: Final = 10 * 2**30
+"""More than the WAL that a primary keeps for a standby."""
 
 
 class Place:
@@ -37,6 +43,10 @@ class Place:
         """The generation of the data; "" if there are none, or only the rest of a deletion."""
         is_whole = all((self.data / each).exists() for each in (MARKER, "global/pg_control"))
         return (self.data / MARKER).read_text(errors="replace").strip("\0\n") if is_whole else ""
+
+    def is_disk_low(self) -> bool:
+        usage = shutil.disk_usage(self.directory)
+        return usage.free < min(FREE_BYTES_MIN, usage.total // 10)
 
     def listen_addresses(self, host: str) -> list[str]:
         """A floating address comes and goes, so it needs the wildcard of its family."""

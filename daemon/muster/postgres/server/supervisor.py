@@ -14,6 +14,8 @@ import time
 import traceback
 from typing import Final
 
+from msgspec.structs import replace
+
 from muster.base.atomic_files import replacing, sync_directory
 from muster.base.lease_timer import LeaseTimer
 from muster.client.blocking import Client
@@ -23,12 +25,13 @@ from muster.postgres.server.adapter import Adapter
 from muster.postgres.server.host_check import why_not_directory
 from muster.postgres.server.keys import REQUEST_TIMEOUT_S, Keys
 from muster.postgres.server.observer import REPLY_TIMEOUT_S, Observer
-from muster.postgres.server.patroni import Patroni, signal_postmaster
+from muster.postgres.server.patroni import Patroni, runs_as_primary, signal_postmaster
 from muster.postgres.server.place import PSQL, Place, log, run_tool, try_lock
 from muster_protocol.control.postgres import ServerOrdersResult, ServerSecretsResult
 from muster_protocol.errors import LocalError, MusterError
 from muster_protocol.programs.postgres.declaration import PRIMARY_LOCK
 from muster_protocol.programs.postgres.generations import Report
+from muster_protocol.programs.postgres.servers import standbys_of
 
 REPORT_INTERVAL_S: Final = 3.0
 FAST_INTERVAL_S: Final = 0.5
@@ -38,15 +41,20 @@ FAST_FOR_S: Final = 5.0
 NETWORKS_INTERVAL_S: Final = 0.2
 """Less than a container needs from the creation of its network to its first query."""
 
+PROBE_INTERVAL_S: Final = 5.0
+"""A failure is checked again before it raises an alert."""
+
 SET_PASSWORDS: Final = """
 SET synchronous_commit = local;
+SET default_transaction_read_only = off;
 SET log_statement = none;
 SELECT 'CREATE ROLE replicator' WHERE to_regrole('replicator') IS NULL \\gexec
 ALTER ROLE postgres PASSWORD '{postgres}';
 ALTER ROLE replicator LOGIN REPLICATION PASSWORD '{replicator}';
 REVOKE CONNECT ON DATABASE template1 FROM PUBLIC;
 """
-"""No standby can connect before this, so it must not wait for one."""
+"""No standby can connect before this, so it must not wait for one. Each new primary repeats it,
+because a dump or an operator may have changed a password that `pg_rewind` needs."""
 
 
 class Supervisor:
@@ -64,7 +72,11 @@ class Supervisor:
         self._started_with = "", ""
         """The generation and the host's address."""
         self._report: Report | None = None
-        self._unset_passwords: dict[str, str] = {}
+        self._orders: ServerOrdersResult | None = None
+        self._closed_ports: dict[str, int] = {}
+        self._passwords: dict[str, str] = {}
+        self._has_set_passwords = False
+        self._may_set_aside = True
         self._hosts: tuple[str, ...] = ()
 
     def _claim_directory(self) -> None:
@@ -87,6 +99,7 @@ class Supervisor:
         signal.signal(signal.SIGTERM, self._ask_to_stop)
         following = threading.Thread(target=self._follow, daemon=True)
         following.start()
+        threading.Thread(target=self._probe, daemon=True).start()
         networks = frozenset(self._place.settings.allow)
         written = None
         while not self._is_stopping:
@@ -102,6 +115,13 @@ class Supervisor:
 
     def _ask_to_stop(self, _number: int, _frame: object) -> None:
         self._is_stopping = True
+
+    def _probe(self) -> None:
+        """This has its own thread, because a dead host would delay the report of a promotion."""
+        while True:
+            time.sleep(PROBE_INTERVAL_S)
+            running, orders = self._running, self._orders
+            self._closed_ports = running[1].closed_ports(orders) if running and orders else {}
 
     def _follow(self) -> None:
         logged = ""
@@ -124,21 +144,25 @@ class Supervisor:
     def _step(self) -> None:
         place = self._place
         report = self._running[1].report() if self._running else self._report or _at_rest(place)
+        report = replace(report, closed_ports=self._closed_ports, is_disk_low=place.is_disk_low())
         self._report = report
         if report.role == "primary":
             try_lock(self._primary_lock)
-            self._set_passwords()
-        else:
+        elif not runs_as_primary(place):  # a slow or restarting Patroni must not cost the address
+            self._has_set_passwords = False
             fcntl.flock(self._primary_lock, fcntl.LOCK_UN)
         orders: ServerOrdersResult = self._client.call(
             "patroni.report", name=place.name, report=report
         )
         if place.node not in orders.hosts:
             raise LocalError("this host has left the cluster")
+        self._orders = orders
         self._hosts = tuple(sorted(orders.hosts.values()))
         database = orders.database
         if self._running and self._started_with == (database.generation, orders.hosts[place.node]):
-            self._running[1].repair(orders)
+            self._repair(self._running[1], orders)
+            if report.role == "primary":
+                self._set_passwords()
         elif self._running:
             log("Patroni stops, because of a restore, a recovery or a new address of this host")
             self._stop_patroni()
@@ -147,6 +171,21 @@ class Supervisor:
             copies.enter_generation(place, database)
             if not database.source:  # the store knows that the founder has its data
                 self._start_patroni(orders)
+
+    def _repair(self, observer: Observer, orders: ServerOrdersResult) -> None:
+        """Clone a standby again that cannot catch up. Unless two other servers have each commit,
+        its data are kept, but only once, or they would fill the disk."""
+        standbys = standbys_of(orders.database.reports)
+        self._may_set_aside |= self._place.node in standbys
+        if not observer.is_stuck(orders, now=time.monotonic()):
+            return
+        log("this standby cannot catch up, so it needs a new clone")
+        if "synchronous" in standbys.values():
+            observer.reinitialize()
+        elif self._may_set_aside and self._place.generation():
+            self._may_set_aside = False
+            self._stop_patroni()
+            copies.set_aside(self._place)
 
     def _start_patroni(self, orders: ServerOrdersResult) -> None:
         place = self._place
@@ -158,14 +197,14 @@ class Supervisor:
         patroni = Patroni(place, adapter, self._timer)
         self._running = patroni, Observer(place, patroni, host, secrets.passwords["patroni-api"])
         self._started_with = generation, host
-        self._unset_passwords = secrets.passwords if orders.database.founder == place.node else {}
+        self._passwords = secrets.passwords
 
     def _set_passwords(self) -> None:
-        if passwords := self._unset_passwords:
+        if not self._has_set_passwords:
             salt = os.urandom(scram.SALT_BYTES)
-            verifiers = {user: scram.verifier(each, salt) for user, each in passwords.items()}
+            verifiers = {user: scram.verifier(each, salt) for user, each in self._passwords.items()}
             run_tool(*PSQL, text=SET_PASSWORDS.format(**verifiers), timeout_s=REPLY_TIMEOUT_S)
-            self._unset_passwords = {}
+            self._has_set_passwords = True
 
     def _stop_patroni(self) -> None:
         fcntl.flock(self._primary_lock, fcntl.LOCK_UN)

@@ -25,6 +25,7 @@ from muster_protocol.errors import OutcomeUnknown, Refused
 from muster_protocol.programs.exchange import Phase
 from muster_protocol.programs.members import find_member
 from muster_protocol.programs.releases import exceeding
+from muster_protocol.scheduler.databases import primary_first
 from muster_protocol.scheduler.overview import InstanceView, Overview
 from muster_protocol.scheduler.stored import no_program
 from muster_protocol.types import NodeId
@@ -73,7 +74,8 @@ class ExecHandlers(LeaderHandlers):
     async def exec_start(self, params: ExecParams, caller: Caller) -> AsyncGenerator[ExecItem]:
         await until_cluster_version(self._node, features.EXEC)
         overview = await self._overview()
-        instance, *others = _candidates(overview, params)
+        candidates = _candidates(overview, params)
+        instance, *others = primary_first(overview, self._node.names(), candidates)
         may = (*overview.programs[params.name].task.may, *instance.allocation.may)
         _check_grants(caller, may)
         node = NodeId(instance.allocation.node)

@@ -46,9 +46,16 @@ class Report(Record, frozen=True, kw_only=True):
     standbys: dict[str, Standby] = msgspec.field(default_factory=dict)
     """The hosts that stream from this primary."""
     is_paused: bool = False
+    is_disk_low: bool = False
+    closed_ports: dict[str, int] = msgspec.field(default_factory=dict)
+    """The other servers that it cannot reach, by host."""
     note: str = ""
     epoch: int = 0
     """The daemon sets this. The report counts while its instance has this epoch."""
+
+    @property
+    def is_serving(self) -> bool:
+        return self.role in ("standby", "primary")
 
 
 class Database(Record, frozen=True, kw_only=True):
@@ -120,6 +127,8 @@ def founding(
 def with_report(database: Database, host: str, report: Report) -> Database:
     """The record after a server's report."""
     is_current = bool(report.generation) and report.generation == database.generation
+    if report.is_serving and not is_current:
+        report = Report(role="starting", note="its data are outdated", epoch=report.epoch)
     return msgspec.structs.replace(
         database,
         reports=database.reports | {host: report},

@@ -9,7 +9,7 @@ from muster_protocol.programs.postgres.generations import Report, Standby
 
 def primary_of(reports: Mapping[str, Report]) -> str:
     """The primary's host, or "". A host without its daemon cannot report its demotion."""
-    newest = max((each.timeline for each in reports.values()), default=0)
+    newest = max((each.timeline for each in reports.values() if each.is_serving), default=0)
     hosts = (x for x, each in reports.items() if (each.role, each.timeline) == ("primary", newest))
     return next(hosts, "")
 
@@ -20,6 +20,16 @@ def standbys_of(reports: Mapping[str, Report]) -> dict[str, Standby]:
     streaming = reports[primary].standbys if primary else {}
     standbys = [host for host, each in reports.items() if each.role == "standby"]
     return {host: state for host, state in streaming.items() if host in standbys}
+
+
+def closed_ports(reports: Mapping[str, Report]) -> dict[str, str]:
+    """For each server that cannot reach a running one, a sentence that says so."""
+    return {
+        host: f"{host} cannot reach TCP port {port} of {other}"
+        for host, report in sorted(reports.items())
+        for other, port in report.closed_ports.items()
+        if other in reports and reports[other].is_serving
+    }
 
 
 def why_needed(
@@ -38,6 +48,8 @@ def why_needed(
     if len(remaining) < 2:
         left = f"only {remaining[0]}" if remaining else "none"
         return f"the database {name} needs two current servers for commits, and would have {left}"
+    if reports[primary].is_paused:
+        return f"the database {name} would not fail over, because Patroni is paused"
     if host == primary and "synchronous" not in standbys.values():
         return f"the database {name} has no synchronous standby yet that could take over"
     return ""

@@ -6,6 +6,7 @@ import itertools
 from types import SimpleNamespace
 from typing import Any
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -15,11 +16,12 @@ from muster.postgres.handlers.patroni import PatroniHandlers
 from muster_protocol.access.rights import rights_of
 from muster_protocol.control import permissions
 from muster_protocol.control.methods import METHODS
+from muster_protocol.control.postgres import PatroniValue
 from muster_protocol.errors import Refused, UsageError
 from muster_protocol.programs.postgres.declaration import Settings, declarations
 from muster_protocol.programs.postgres.generations import Database, Founding, Report, founding
 from muster_protocol.programs.records import Program, Task
-from muster_protocol.scheduler.databases import GRACE_S, database_problems
+from muster_protocol.scheduler.databases import GRACE_S, database_problems, primary_first
 from muster_protocol.scheduler.secret_files import contents
 from muster_protocol.types import Severity
 from testkit.program_cluster import KEYS, ME, ProgramsDaemon
@@ -159,6 +161,14 @@ async def test_each_way_to_lose_commits_or_redundancy_is_a_problem(site: Site) -
     assert await problems() == []
     await site.serve("synchronous", "behind", is_paused=True)
     assert await problems() == [(Severity.WARNING, "is behind"), (Severity.WARNING, "is paused")]
+    await site.serve("synchronous", "streaming", closed_ports={"gone": 5432}, is_disk_low=True)
+    assert await problems() == [(Severity.WARNING, f"on {site.hosts[0]}")]
+    await site.serve("synchronous", "streaming", closed_ports={site.hosts[1]: 8008})
+    assert await problems() == [(Severity.WARNING, f"of {site.hosts[1]}")]
+    assert (await site.ask("postgres.list")).databases[0].servers[0].is_cut_off
+    await site.serve("synchronous")
+    await site.report(2, "starting", note="start failed")
+    assert await problems() == [(Severity.WARNING, "start failed")]
     await site.serve()
     assert await problems() == [(Severity.ERROR, "commits wait")]
     await site.report(0, "starting")
@@ -206,3 +216,55 @@ async def test_a_database_that_cannot_work_is_refused(site: Site) -> None:
         programs = declarations("db", replace(SETTINGS, **change), user="", on=site.hosts)
         with pytest.raises(UsageError, match=text):
             await site.put("db", programs["db"])
+
+
+async def test_a_paused_primary_is_not_drained(site: Site) -> None:
+    await site.serve("synchronous", "streaming", is_paused=True)
+    with pytest.raises(Refused, match="Patroni is paused"):
+        await site.daemon.ask("hosts.drain", node=site.hosts[0])
+
+
+async def test_a_backup_of_a_paused_database_is_restored_without_the_pause(site: Site) -> None:
+    config = msgspec.json.encode(PatroniValue('{"pause":true,"ttl":40}'))
+    await site.ask("postgres.await-backup", config=config, holds_programs=False)
+    await site.report(0, "waiting")
+    await site.ask("postgres.found", node=site.hosts[0], source="backup")
+    listing = await site.ask(
+        "patroni.keys", generation=(await site.report(0, "waiting")).generation
+    )
+    assert listing.keys["config"][1].value == '{"ttl":40}'
+
+
+async def test_servers_of_an_ended_generation_do_not_displace_the_new_primary(site: Site) -> None:
+    await site.ask("postgres.found", node=site.hosts[1], source="empty")
+    await site.report(0, "primary", timeline=9)
+    site.generation = (await site.report(2, "waiting", timeline=9)).generation
+    await site.report(1, "primary", timeline=2)
+    assert (await site.ask("postgres.list")).databases[0].primary == site.hosts[1]
+
+
+async def test_exec_chooses_the_primary(site: Site) -> None:
+    names = site.daemon.node.names()
+    for number, host in enumerate(site.hosts):
+        await site.report(number, "primary", timeline=number)
+        overview = await site.daemon.overview(deadline=1e9)
+        assert names[primary_first(overview, names, overview.instances)[0].slot] == host
+
+
+async def test_a_program_keeps_the_database_that_it_has(site: Site) -> None:
+    async def give(database: str, secret: str = "url", *, dry_run: bool = True) -> None:
+        fields = {"database": database, "secret": secret, "dry_run": dry_run}
+        await site.ask("postgres.give", program="web", **fields)
+
+    await site.put("web", WEB, secrets={"own": b"postgresql://elsewhere"})
+    await give("shop", dry_run=False)
+    await give("blog", "second")
+    for database, secret in (("blog", "url"), ("shop", "own")):
+        with pytest.raises(Refused, match="has another database"):
+            await give(database, secret)
+    await site.ask("postgres.user", database="shop", is_new=True)
+    await give("shop")
+    await give("shop", dry_run=False)
+    moved = declarations("db", replace(SETTINGS, port=5442), user="postgres", on=site.hosts)
+    await site.put("db", moved["db"])
+    await give("shop")
