@@ -38,6 +38,10 @@ def enter_generation(place: Place, database: Database) -> None:
         if database.source == "empty":
             options = "--data-checksums", "--encoding=UTF8", "--locale=C.UTF-8", "--auth=reject"
             run_tool("initdb", "--username=postgres", *options, _emptied(place.incoming))
+            # Patroni reads the timeline as this user, before it promotes a server.
+            role = "CREATE ROLE replicator LOGIN REPLICATION\n"
+            single = "postgres", "--single", "--exit_on_error=on"
+            run_tool(*single, "-D", place.incoming, "template1", text=role)
         _mark(place.incoming, database.generation)
         _move_in(place)
     else:

@@ -48,7 +48,6 @@ SET_PASSWORDS: Final = """
 SET synchronous_commit = local;
 SET default_transaction_read_only = off;
 SET log_statement = none;
-SELECT 'CREATE ROLE replicator' WHERE to_regrole('replicator') IS NULL \\gexec
 ALTER ROLE postgres PASSWORD '{postgres}';
 ALTER ROLE replicator LOGIN REPLICATION PASSWORD '{replicator}';
 REVOKE CONNECT ON DATABASE template1 FROM PUBLIC;
