@@ -105,8 +105,8 @@ def test_a_restore_sets_the_worker_up_and_prints_what_it_lacks(
     printed = tomllib.loads("\n".join(re.findall(r"(?m)^  .*", output)))
     assert printed["worker"]["data"] == ["/srv/app", "/srv/conf"]
     assert "muster join THIS_HOST --worker --allow-data /srv/app" in output
-    assert "add these data to [worker]" in output
-    assert "add these" not in muster(node, *restore, "--worker", "--allow-data", "/srv/conf")
+    assert 'add the data "/srv/conf" to [worker]' in output
+    assert "add the " not in muster(node, *restore, "--worker", "--allow-data", "/srv/conf")
     node.start_host()
     until_members(node, 1)
     assert "belongs to the first run" in muster(node, *restore, "--worker", code=2)

@@ -85,7 +85,7 @@ class JobHosts(deployments.LedgerHosts):
 
     def _finish(self, host, machine, epoch, report):
         if self.reports[epoch] == report:
-            self.reports[epoch] = replace(report, code=self.code)
+            self.reports[epoch] = replace(report, code=self.code, took_s=self.takes_s)
             self._describe(host, machine, epoch)
 
     def _describe(self, host, machine, epoch):
@@ -95,6 +95,7 @@ class JobHosts(deployments.LedgerHosts):
             exchange.MemberState(
                 name,
                 phases.get(name, exchange.MemberPhase.RUNNING),
+                version=run.version,
                 digest=run.digests.members[name],
             )
             for name in started_names(run.task)
@@ -261,3 +262,14 @@ def test_runs_that_follow_each_other_without_a_gap_let_a_drain_through(monkeypat
     stack.do("drain", stack.job.node)
     assert stack.hosts.home is not home
     assert "cluster.agent.failed" not in stack.hosts.published
+
+
+def test_a_late_report_of_a_short_run_does_not_skip_the_next(monkeypatch, tmp_path):
+    stack = Stack(monkeypatch, tmp_path, MINUTELY)
+    stack.run(116.0 - stack.hosts.heap.now)
+    stack.hosts.takes_s = 3.0
+    stack.do("start", "web/dump")
+    stack.hosts.depose()
+    stack.hosts.heap.at(3.0, stack.hosts.elect)
+    stack.run(30.0)
+    assert stack.hosts.published == ["cluster.agent.started"] * 3

@@ -14,7 +14,7 @@ from muster.compose.report import Report, TooLarge
 from muster.compose.stack import Stack, stack_of
 from muster.compose.stack_file import ALWAYS
 from muster.control.cli.context import Context
-from muster.scheduler.commands.images.engines import engines
+from muster.scheduler.commands.images.engines import NotInstalled, engines, find_image
 from muster.scheduler.commands.images.local_image import LocalImage
 from muster.scheduler.commands.uploads import stored_image_entry
 from muster.scheduler.commands.waiting import call_with_retry
@@ -53,7 +53,7 @@ def prepared(
     deployed = next((x.program.task for x in rows if x.name == stack.name and x.program), Task())
     _check_mounts(stack, deployed, report)
     if not args.build:
-        _keep_images(stack, deployed, report)
+        _keep_images(stack, deployed, context, report)
     report.end_if_refused()
     for note in report.decisions if deployed.members else (*report.notes, *ALWAYS):
         context.terminal.note(note)
@@ -72,7 +72,7 @@ def _check_mounts(stack: Stack, deployed: Task, report: Report) -> None:
             report.refuse(f"{service}: volumes", reason)
 
 
-def _keep_images(stack: Stack, deployed: Task, report: Report) -> None:
+def _keep_images(stack: Stack, deployed: Task, context: Context, report: Report) -> None:
     """This machine's last build may be older than the one that a colleague has deployed."""
     known = {each.image: each.pushed for each in pushed_containers(deployed)}
     for member in stack.table["members"]:
@@ -83,6 +83,13 @@ def _keep_images(stack: Stack, deployed: Task, report: Report) -> None:
                 report.ask("it keeps its deployed image: --build makes a new one", member["name"])
             else:
                 report.refuse(member["name"], f"the cluster lacks {member['image']}: add --build")
+        elif member.get("push") and (image := known.get(member["image"])):
+            try:
+                find_image(member["image"], context.environ)
+            except NotInstalled as error:
+                del member["push"]
+                member["stored-image"] = stored_image_entry(image)
+                report.ask(f"it keeps its deployed image: {error}", member["name"])
 
 
 def _built(stack: Stack, context: Context) -> dict[str, LocalImage]:

@@ -132,6 +132,8 @@ class MemberRun(msgspec.Struct, frozen=True, array_like=True):
     why: str = ""
     cause: Cause | None = None
     was_interrupted: bool = False
+    took_s: Seconds | None = None
+    """The leader may learn of its end much later."""
 
 
 class InstanceState(msgspec.Struct, frozen=True, array_like=True):

@@ -84,7 +84,8 @@ class _Runs:
         signals = []
         if allocation.session:
             if (ended := self._ending()) is None:
-                self._kind.on_staying(decision, self._instance, allocation)
+                if self._is_reported():  # otherwise, it may have ended in time
+                    self._kind.on_staying(decision, self._instance, allocation)
                 if self._blocks_too_long():
                     self._job = replace(self._job, is_preempted=True)
             else:
@@ -101,6 +102,10 @@ class _Runs:
             key = job_key(self._group[0], self._member.name)
             put = Put(key, record_bytes(self._job), self._entry.revision if self._entry else 0)
             decision.changes.append(PlannedChange(put, tuple(signals)))
+
+    def _is_reported(self) -> bool:
+        has_state = self._decision.state(self._group) is not None
+        return has_state and self._decision.unanswered_s(self._group) <= UNANSWERED_S_MAX
 
     def _blocks_too_long(self) -> bool:
         decision = self._decision
@@ -179,10 +184,13 @@ class _Runs:
             wall=decision.wall,
             was_interrupted=report.was_interrupted,
         )
-        after = self._kind.freed(before, ended, lived_s=None)
+        actual = ended
+        if report.took_s is not None:  # a run that has come due since then is not skipped
+            actual = replace(ended, wall=min(ended.wall, self._job.assigned_wall + report.took_s))
+        after = replace(self._kind.freed(before, actual, lived_s=None), ended=ended)
         began_wall = report.began_wall or before.due_wall
         self._job = replace(self._job, allocation=after, began_wall=began_wall)
-        signals = self._kind.on_ended(decision, self._instance, before, ended)
+        signals = self._kind.on_ended(decision, self._instance, before, actual)
         if not has_failed(self._kind.program, after):
             return signals
         failed = decision.signal(

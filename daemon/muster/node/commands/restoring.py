@@ -174,13 +174,12 @@ def _found_cluster_here(
 
 
 def _lacking(needed: Allowed, section: WorkerSection) -> str:
-    """Name the settings in which this host lacks an entry; "" if it has all."""
-    keys = [
-        key
+    """Name the entries that this host lacks, by setting; "" if it has all."""
+    lacking = {
+        key: [f'"{each}"' for each in values if not is_covered(key, each, getattr(section, key))]
         for key, values in needed.items()
-        if not all(is_covered(key, value, getattr(section, key)) for value in values)
-    ]
-    return f"these {', '.join(keys)}" if keys else ""
+    }
+    return " and ".join(f"the {key} {', '.join(x)}" for key, x in lacking.items() if x)
 
 
 def _settings_lines(needed: Allowed) -> list[str]:

@@ -74,7 +74,9 @@ def arguments(parser: Parser) -> None:
         action="store_true",
         help="keep the stored secrets, and do not read their files",
     )
-    parser.add_argument("--yes", action="store_true", help="do not ask for confirmation")
+    answer = parser.add_mutually_exclusive_group()
+    answer.add_argument("--yes", action="store_true", help="do not ask for confirmation")
+    answer.add_argument("--dry-run", action="store_true", help="only show the plan")
     parser.epilog = HELP
 
 
@@ -102,6 +104,8 @@ def apply_tables(
     _show(context, plan)
     for note in dict.fromkeys(step.note for step in plan.programs if step.note):
         context.terminal.note(note)
+    if args.dry_run:
+        return Exit.OK
     if (
         (changes or plan.removed)
         and not args.yes

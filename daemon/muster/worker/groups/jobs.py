@@ -65,6 +65,7 @@ class Jobs(msgspec.Struct, eq=False, kw_only=True):
 
     async def _run(self, member: Member) -> None:
         self.note(f"{member.name}: a run starts")
+        began = self.clock.now()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._enforce_limit, member)
             status = await self.run_member(member)
@@ -77,7 +78,7 @@ class Jobs(msgspec.Struct, eq=False, kw_only=True):
         member.is_dead.set()
         member.has_ended.set()
         del self.running[member.name]
-        self._end(member.name, status)
+        self._end(member.name, status, self.clock.now() - began)
 
     async def _enforce_limit(self, member: Member) -> None:
         limit_s = member.run.task.limit_s
@@ -87,7 +88,7 @@ class Jobs(msgspec.Struct, eq=False, kw_only=True):
         member.failed_check = say(Code.TIME_LIMIT, limit_s=limit_s)
         await self.stop_member(member)
 
-    def _end(self, name: str, status: ExitStatus) -> None:
+    def _end(self, name: str, status: ExitStatus, took_s: float | None = None) -> None:
         self.note(f"{name}: {status.ending}")
         self._newest[name] = replace(
             self._newest[name],
@@ -95,6 +96,7 @@ class Jobs(msgspec.Struct, eq=False, kw_only=True):
             why=str(status.why),
             cause=cause_of(status.why),
             was_interrupted=status.was_interrupted,
+            took_s=took_s,
         )
         self.on_change()
 

@@ -15,6 +15,10 @@ ENGINES: Final = ("podman", "docker")
 CHOICE: Final = "MUSTER_ENGINE"
 
 
+class NotInstalled(UsageError):
+    """This machine lacks an image, or any engine that could have it."""
+
+
 class Engine(msgspec.Struct, frozen=True):
     """The command `podman` or `docker`, with the variables that choose its store."""
 
@@ -52,7 +56,9 @@ def engines(environ: Mapping[str, str]) -> list[Engine]:
         Engine(each, environ) for each in names if shutil.which(each, path=environ.get("PATH"))
     ]
     if not found:
-        raise UsageError(f"to build or push an image, install {' or '.join(names)} on this machine")
+        raise NotInstalled(
+            f"to build or push an image, install {' or '.join(names)} on this machine"
+        )
     return found
 
 
@@ -66,7 +72,7 @@ def find_image(name: str, environ: Mapping[str, str]) -> tuple[Engine, str]:
         except LocalError as error:
             reasons.append(str(error))
     if not found:
-        raise UsageError(f"cannot find the image {name} on this machine ({'; '.join(reasons)})")
+        raise NotInstalled(f"cannot find the image {name} on this machine ({'; '.join(reasons)})")
     if len(found) > 1:
         how = f"set {CHOICE} to podman or docker"
         raise UsageError(f"Podman and Docker have different images named {name}: {how}")

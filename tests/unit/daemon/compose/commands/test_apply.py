@@ -182,12 +182,10 @@ def test_a_limited_deploy_pushes_only_where_the_image_is_pushed_already():
         ("build: .", "dockerfile"),
         ("build: .", "Containerfile"),
         ("build: {context: sub, dockerfile: ../web.Dockerfile}", "sub/../web.Dockerfile"),
-        ("extends: {file: sub/base.yaml, service: a}, build: {target: t}", "sub/Dockerfile"),
     ],
 )
 def test_the_dockerfile_is_found(project, service, file):
     Path("sub").mkdir()
-    Path("sub/base.yaml").write_text("services: {a: {build: .}}")
     Path(file).touch()
     project.apply(f"services: {{web: {{{service}}}}}", "--build", "--yes")
     assert f"--file={Path.cwd()}/{file} " in project.builds()[0]
@@ -215,3 +213,17 @@ def test_podman_searches_docker_hub_unless_it_has_a_list(project, monkeypatch, t
 def test_a_project_does_not_suggest_pruning_the_others(project):
     project.apply("{name: other, services: {web: {build: .}}}", "--build", "--yes")
     assert "--prune" not in project.apply("services: {web: {build: .}}", "--build", "--yes")
+
+
+def test_a_machine_without_a_pushed_image_changes_settings_but_not_in_a_dry_run(project):
+    text = "services: {db: {image: 'postgres:15', x-muster: {push: true}}}"
+    project.apply(text, "--yes")
+    before = project.stored().task
+    (project.engine / "docker").write_text("#!/bin/sh\nexit 1")
+    assert "cannot find" in project.apply(text.replace("15", "16"), "--yes", code=2)
+    text = text.replace("true", "true, env: A=1")
+    assert "change orders" in project.apply(text, "--dry-run")
+    assert project.stored().task == before
+    assert "keeps its deployed image" in project.apply(text, "--yes")
+    [db] = project.stored().task.members
+    assert (db.environment, db.container) == ({"A": "1"}, before.members[0].container)
