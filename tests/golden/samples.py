@@ -141,6 +141,26 @@ SAMPLES: Final[Mapping[str, tuple[Any, ...]]] = {
             ),
         ),
     ),
+    "batch-1.7": (
+        commands.Batch(
+            "0f" * 12,
+            4,
+            (
+                commands.Command("5" * 32, 14, 8, 1.5, commands.Purge((), ("p/",))),
+                commands.Command("5" * 32, 15, 8, 1.5, commands.Summarize("a/", "a/b", 7)),
+                commands.Command("5" * 32, 16, 8, 1.5, commands.Measure()),
+            ),
+        ),
+    ),
+    "forward-1.7": (
+        commands.Committed(
+            10,
+            commands.Summarized(
+                9, (commands.AgentSummary("a/c", 8, 1.5, "c0", 2, b"t", 3, 400),), True
+            ),
+        ),
+        commands.Committed(11, commands.Measured(9, 500, 900, {"a": 400}, {"a": 600}, ("b",))),
+    ),
     "batch-1.6": (
         commands.Batch(
             "0e" * 12,

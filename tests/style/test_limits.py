@@ -259,6 +259,10 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
         "output kept on a host": [TWO_FILES, daemon("worker.output.logs:FILE_BYTES_MAX"),
                                   daemon("worker.output.logs:TOTAL_BYTES_MAX"),
                                   daemon("worker.output.logs:RETENTION_S")],
+        "stored last lines of a failure": [
+            protocol(f"programs.last_lines:{x}_MAX") for x in ("LINES", "BYTES", "LINE_BYTES")],
+        "failures with stored lines": [protocol("programs.last_lines:RECORDS_MAX")],
+        "a host stores the lines of failures": [protocol("programs.last_lines:REPEAT_INTERVAL_S")],
         "job waits for a lost reader of its output": [
             daemon("worker.output.job_output:READER_TIMEOUT_S")],
         "fencing command": [

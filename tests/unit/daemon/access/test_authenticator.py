@@ -48,11 +48,12 @@ NEEDS = {
     ("view", "any"): """whoami status members version partition raft topology upgrade events alerts
         programs.balance programs.names routes.list failover states.usage""",
     ("view", "named"): """programs.list programs.explain programs.history programs.moves
-        programs.data volumes.snapshots blobs.list variables.list""",
+        programs.data volumes.snapshots blobs.list variables.list postgres.list patroni.report
+        patroni.secrets patroni.keys patroni.write""",
     ("view", "all"): """info agents discovery keys votes debug.metrics hosts.fences health
         health.history health.performance""",
     ("use", "any"): """leases.open leases.renew leases.end queues.vouch signals.tail
-        ingress.backends ingress.report blobs.open""",
+        ingress.backends ingress.report ingress.publish ingress.published blobs.open""",
     ("use", "named"): """kv.get kv.put kv.delete kv.list kv.watch kv.transact kv.delete-prefix
         leases.put locks.take locks.give locks.list shared shared.read shared.put shared.remove
         shared.count shared.rivals programs.call programs.agents programs.state programs.entries
@@ -62,14 +63,15 @@ NEEDS = {
         states.migrate blobs.pin blobs.prepare blobs.replicate blobs.locate""",
     ("deploy", "all"): """programs.stop programs.move programs.reset programs.verify programs.use
         programs.remove programs.hold volumes.export volumes.hosts exec.start exec.send
-        states.import volumes.files volumes.read""",
+        states.import volumes.files volumes.read postgres.user postgres.give""",
     ("admin", "all"): """join leave forget safe-to-stop upgrade.finish doctor agents.unpark
         agents.call bootstrap.reset config config.reload monitor debug.flight alerts.test
         alerts.silence backup.store backup.shared backup.origin volumes.import volumes.piece
         programs.rehome programs.resume hosts.drain hosts.undrain hosts.confirm raft.transfer
         raft.voters raft.add raft.remove store.backup access.list access.grant access.revoke
         access.certificate tokens.create tokens.revoke tokens.reset failover.pause failover.resume
-        restore.begin restore.states restore.finish volumes.restore blobs.verify""",
+        restore.begin restore.states restore.finish volumes.restore blobs.verify
+        postgres.await-backup postgres.found""",
 }
 NEEDED = {method: need for need, methods in NEEDS.items() for method in methods.split()}
 

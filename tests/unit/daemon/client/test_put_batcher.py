@@ -81,7 +81,7 @@ def test_waiting_puts_are_one_call_and_keep_their_parameters():
     assert (saved[ids[2]]["kind"], ids[3], saved["x"]["state"]) == ("a", "x", "planned")
 
 
-@pytest.mark.parametrize("bad", [{"id": "a\nb"}, {"kind": 5}, {"data": "x" * 63_000}])
+@pytest.mark.parametrize("bad", [{"id": "a\nb"}, {"kind": 5}, {"data": "x" * 1_100_000}])
 def test_a_bad_job_does_not_fail_the_others(bad):
     producer = Producer(Mails)
     producer.host.queue.own_entries.encoded.stores_large_jobs = lambda: False
@@ -140,7 +140,7 @@ def test_the_queue_has_exactly_the_jobs_whose_puts_have_returned(seed):
     producer = Producer(Mails)
     rng = random.Random(seed)
     producer.release.set()
-    sizes = rng.choices([1, 30_000, 70_000], [30, 3, 1], k=200)
+    sizes = rng.choices([1, 30_000, 1_100_000], [30, 3, 1], k=200)
 
     def put(number):
         try:

@@ -46,7 +46,9 @@ def test_each_request_has_a_typed_method() -> None:
         "exec.send",
         "exec.start",
         "ingress.backends",
-        "ingress.report",
+        *(f"ingress.{each}" for each in ("publish", "published", "report")),
+        *(f"patroni.{each}" for each in ("keys", "report", "secrets", "write")),
+        *(f"postgres.{each}" for each in ("await-backup", "found", "give", "list", "user")),
         "queues.vouch",
     ]
 
