@@ -382,12 +382,14 @@ def _after_failure(row: ProgramRow) -> str:
 
 def _last_lines(context: Context, name: str, slot: str, epoch: int, member: str = "") -> list[str]:
     """The end of one run's output, indented. `member`: only its lines, since the others run on."""
-    prefix = f"{member}: " if member else ""
     try:
-        items = context.requests.programs_logs(
-            name=name, copy=slot, last=LINES_SEARCHED, quiet=True
-        )
-        texts = (item.text for item in items if item.epoch == epoch)
+        log = context.requests.programs_logs(name=name, copy=slot, last=LINES_SEARCHED)
+        items = [item for item in log if item.epoch == epoch]
+        texts = [item.text for item in items if not item.is_note]
+        # After the others have stopped, notes repeat the lines of the member that failed a group.
+        repeated = (item.text for item in items if item.is_note and item.text in texts)
+        member = next(repeated, member).partition(": ")[0]
+        prefix = f"{member}: " if member else ""
         return [f"  {text}" for text in texts if text.startswith(prefix)][-LINES:]
     except (RequestError, Unreachable) as error:  # the verdict matters more
         return [f"its last lines are not available now: {error}"]
