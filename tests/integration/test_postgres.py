@@ -26,6 +26,8 @@ pytestmark = [
     ),
 ]
 
+MUSTER = Path(sys.executable).with_name("muster")
+
 AS_POSTGRES = ("unshare", "--map-user=postgres", "--map-group=postgres")
 """PostgreSQL refuses root, and the real user postgres may be unable to read this clone."""
 
@@ -46,7 +48,7 @@ def test_a_database_serves_stops_in_order_and_returns_from_a_backup(
     hosts: LocalCluster, tmp_path: Path
 ) -> None:
     def muster(line: str, *more: str, code: int = 0) -> str:
-        argv = [sys.executable, "-m", "muster", "--socket", hosts.nodes[1].socket, *line.split()]
+        argv = [MUSTER, "--socket", hosts.nodes[1].socket, *line.split()]
         done = subprocess.run([*argv, *more], stdin=subprocess.DEVNULL, capture_output=True)
         assert done.returncode == code, done
         return (done.stdout + done.stderr).decode()
@@ -62,6 +64,7 @@ def test_a_database_serves_stops_in_order_and_returns_from_a_backup(
     assert "with another locale" in muster("postgres add db shop --locale de", code=1)
     muster("postgres add db shop --for web --locale en-US")
     assert "add --replace" in muster("postgres add db typo --for web", code=8)
+    muster("postgres add db shop --for other --new-password")
     assert "apple" in query("SELECT least('apple', 'Zebra')")
     query("CREATE TABLE orders AS SELECT 'saved' AS name")
     muster("postgres psql db -- shop -c", "CREATE EXTENSION pg_stat_statements")
@@ -72,6 +75,7 @@ def test_a_database_serves_stops_in_order_and_returns_from_a_backup(
         "CREATE EXTENSION pg_stat_statements; ALTER ROLE moved SUPERUSER; SET ROLE moved",
         *("-f", f"{tmp_path}/shop.sql", "-c", "ALTER ROLE moved NOSUPERUSER"),
     )
+    muster("postgres ctl db -- edit-config --force --pg archive_mode=on --pg archive_command=echo")
     assert "databases/db.tar" in muster(f"backup {tmp_path}/backups")
     muster("postgres psql db -- shop -c", "DROP TABLE orders")
 
@@ -98,7 +102,8 @@ def test_a_database_serves_stops_in_order_and_returns_from_a_backup(
         archive.write(b"damage")
     muster(f"restore {tmp_path}/damaged --only db", code=1)
     assert "there is no database" in muster("postgres status"), "the restore has begun"
-    muster(f"restore {tmp_path}/backups --only db")
+    assert "archiving is now off" in muster(f"restore {tmp_path}/backups --only db")
+    assert muster("postgres psql db -- -Atc", "SHOW archive_mode") == "off\n"
     assert "saved" in query("TABLE orders")
     aside = "n?/data/var/lib/postgresql/muster/db/aside-*/PG_VERSION"
     wait_for(lambda: len(list(tmp_path.glob(aside))) == 3, 60, "former data are not kept aside")

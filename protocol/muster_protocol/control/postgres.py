@@ -86,9 +86,11 @@ class UserParams(DatabaseParams, frozen=True, kw_only=True):
 
 
 class UserResult(Result, frozen=True, kw_only=True):
-    """`verifier`: the salted hash that PostgreSQL stores in place of the password."""
+    """`verifier`: the salted hash that PostgreSQL stores in place of the password. `holders`: each
+    program and secret whose URL a new password has outdated."""
 
     verifier: str
+    holders: list[tuple[str, str]] = []
 
 
 class GiveParams(DatabaseParams, frozen=True, kw_only=True):

@@ -126,7 +126,9 @@ def findings(
         is_planned = set(late) <= set(_drained(overview, names))
         how = "is behind" if late[0] in reports else "is down"
         fix = f"{logs}; if that host is gone: muster postgres replace {name} {late[0]} NEW"
-        if (report := reports.get(late[0])) and not report.is_serving:
+        if is_planned:
+            how, fix = "is drained", f"muster undrain {late[0]}"
+        elif (report := reports.get(late[0])) and not report.is_serving:
             how, fix = f"is not ready: {report.note}", logs
         text = f"the standby of {subject} on {late[0]} {how}"
         yield "standby", Severity.INFO if is_planned else Severity.WARNING, text, fix

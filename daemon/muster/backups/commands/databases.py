@@ -7,15 +7,19 @@ unpacks the archive on one host, which founds the next generation. Each step can
 from __future__ import annotations
 
 import hashlib
+import json
 import time
 from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import msgspec
+
 from muster.backups.commands import manifest as m
 from muster.postgres.commands import servers
 from muster.scheduler.commands.archive_files import replacing
 from muster.store.commands.contents import programs_of
+from muster_protocol.control.postgres import PatroniValue
 from muster_protocol.errors import MusterError
 from muster_protocol.programs.postgres.declaration import is_database
 from muster_protocol.programs.postgres.generations import CONFIG_KEY, patroni_key
@@ -68,9 +72,24 @@ def check(backup: Path, manifest: m.Manifest, names: Iterable[str] = ()) -> None
 def await_backup(context: Context, state: Registry, name: str, *, holds_programs: bool) -> None:
     """Call this before the database's program starts. `state`: the store in the backup."""
     config = b"".join(each.value for each in items(state.read, patroni_key(name, "", CONFIG_KEY)))
+    if changed := config and _without_archiving(config):
+        config = changed
+        fix = "give it a new repository, and set archive_mode again"
+        context.terminal.note(f"{name}: WAL archiving is now off: {fix}")
     context.client.call(
         "postgres.await-backup", name=name, config=config, holds_programs=holds_programs
     )
+
+
+def _without_archiving(config: bytes) -> bytes:
+    """Patroni's changed key; empty if it archives no WAL. A restored database takes a timeline that
+    its archive may have already, and a rehearsal would write to the archive of the live one."""
+    settings = json.loads(msgspec.json.decode(config, type=PatroniValue).value)
+    parameters = (settings.get("postgresql") or {}).get("parameters") or {}
+    if parameters.get("archive_mode") in (None, False, "off"):
+        return b""
+    parameters["archive_mode"] = "off"
+    return msgspec.json.encode(PatroniValue(json.dumps(settings)))
 
 
 def restore(context: Context, backup: Path, manifest: m.Manifest, name: str) -> str:

@@ -101,8 +101,10 @@ def add(args: argparse.Namespace, context: Context) -> int:
     script = SET_VERIFIER.format(name=args.database, verifier=user.verifier)
     servers.run_beside(context, row, row.primary, PSQL, pieces=[script.encode()])
     programs = declared_programs(context)
-    for name in args.programs:
-        context.client.call("postgres.give", program=name, secret=secret, **which)
+    holders = dict.fromkeys([*((name, secret) for name in args.programs), *user.holders])
+    for name, each in holders:
+        context.client.call("postgres.give", program=name, secret=each, **which)
+    for name in dict.fromkeys(name for name, _ in holders):
         if not _deploy_again(context, name, programs.get(name)):
             context.terminal.note(f"{name} gets the secret when you deploy it")
     owners = ", ".join(args.programs)

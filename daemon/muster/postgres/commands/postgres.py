@@ -92,7 +92,7 @@ def _add_arguments(parser: Parser) -> None:
     parser.add_argument(
         "--new-password",
         action="store_true",
-        help="replace the password, which locks out the programs that --for does not name",
+        help="replace the password, and restart all programs that have this database",
     )
 
 

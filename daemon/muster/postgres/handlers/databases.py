@@ -16,11 +16,11 @@ from muster_protocol.errors import LocalError, Refused
 from muster_protocol.programs.postgres import generations as g
 from muster_protocol.programs.postgres.declaration import is_database, settings_of
 from muster_protocol.programs.postgres.servers import closed_ports, primary_of, standbys_of
-from muster_protocol.programs.records import DECODERS, PROGRAMS, Program
+from muster_protocol.programs.records import DECODERS, PROGRAMS, SECRETS, Program
 from muster_protocol.scheduler.databases import findings, reports_of
 from muster_protocol.scheduler.overview import Overview
 from muster_protocol.scheduler.secret_files import unseal
-from muster_protocol.store.commands import Put
+from muster_protocol.store.commands import KeyValue, Put
 from muster_protocol.types import Address, NodeId
 
 
@@ -97,9 +97,11 @@ class DatabaseHandlers(LeaderHandlers):
         await stored.read()
         fields = {"program": params.name, "database": params.database}
         self._audit.command(caller, "postgres add", fields)
+        holders = await self._holders(stored, params.database) if params.is_new else []
         credentials = await stored.credentials([params.database], is_new=params.is_new)
         salt = self._node.entropy.token_bytes(scram.SALT_BYTES)
-        return p.UserResult(verifier=scram.verifier(credentials.passwords[params.database], salt))
+        verifier = scram.verifier(credentials.passwords[params.database], salt)
+        return p.UserResult(verifier=verifier, holders=holders)
 
     async def postgres_give(self, params: p.GiveParams, caller: Caller) -> DoneResult:
         user = params.database
@@ -118,20 +120,36 @@ class DatabaseHandlers(LeaderHandlers):
         return DoneResult(message=f"{params.program} gets the URL as its secret {params.secret}")
 
     async def _has_other_url(self, stored: StoredDatabase, params: p.GiveParams) -> bool:
-        """A database stays the same while either its password or one of its addresses does."""
-        key = given_key(params.program, params.secret)
-        if (given := await stored.records.read(key)) is None:
-            entry = await stored.records.read(PROGRAMS + params.program)
-            own = DECODERS[PROGRAMS].decode(entry.value).task.secrets if entry else ()
-            return any(each.rpartition("/")[2] == params.secret for each in own)
+        given = await stored.records.read(given_key(params.program, params.secret))
+        if given is not None:
+            return await self._is_url_of(stored, params.database, given) is False
+        entry = await stored.records.read(PROGRAMS + params.program)
+        own = DECODERS[PROGRAMS].decode(entry.value).task.secrets if entry else ()
+        return any(each.rpartition("/")[2] == params.secret for each in own)
+
+    async def _holders(self, stored: StoredDatabase, database: str) -> list[tuple[str, str]]:
+        holders = []
+        for item in await stored.records.list_again(SECRETS):
+            parts = item.key.removeprefix(SECRETS).split("/")
+            holder = parts[0], parts[-1]
+            if item.key == given_key(*holder) and await self._is_url_of(stored, database, item):
+                holders.append(holder)
+        return holders
+
+    async def _is_url_of(
+        self, stored: StoredDatabase, database: str, given: KeyValue
+    ) -> bool | None:
+        """A database stays the same while either its password or one of its addresses does. None if
+        another cluster has sealed the secret, so that no program gets it."""
         try:
-            user, password, servers = _parts(unseal(self._node.keys(), key, given.value).decode())
-        except LocalError:  # it is from another cluster, so the program does not get it
+            url = unseal(self._node.keys(), given.key, given.value).decode()
+        except LocalError:
+            return None
+        user, password, servers = _parts(url)
+        if user != database:
             return False
-        if user != params.database:
-            return True
-        has_moved = servers.isdisjoint(_parts(self._url(stored.program, user, user))[2])
-        return has_moved and password != (await stored.credentials([])).passwords.get(user)
+        is_here = not servers.isdisjoint(_parts(self._url(stored.program, user, user))[2])
+        return is_here or password == (await stored.credentials([])).passwords.get(user)
 
     async def postgres_await_backup(
         self, params: p.AwaitBackupParams, caller: Caller

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from muster.control.cli import render
+from muster_protocol.programs.postgres.declaration import is_database
 from muster_protocol.programs.reasons import Code, code_of, detail_of
 from muster_protocol.programs.rollouts import UP_S
 from muster_protocol.scheduler.overview import SLOW_STOP_S
@@ -103,6 +104,9 @@ def activity_of(row: ProgramRow, instance: InstanceRow) -> Activity | None:
         return _starting(name, row.program, instance)
     if instance.state == "waiting" and not instance.note:
         return Activity(name=name, text="waiting for a host")
+    is_outdated = instance.state == "running" and instance.version != row.program.version
+    if is_database(row.program) and is_outdated and instance.note and not instance.is_refused:
+        return Activity(name=name, text=f"{node} waits: {instance.note}")
     task = row.program.task
     is_young = instance.state == "running" and (instance.age_s or 0.0) < UP_S
     if is_young and not (task.once or task.agent):

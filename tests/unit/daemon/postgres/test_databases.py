@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from muster.control.requests import Caller, handler_of
 from muster.postgres.handlers.databases import DatabaseHandlers
 from muster.postgres.handlers.patroni import PatroniHandlers
+from muster.scheduler.commands.progress import activities
 from muster_protocol.access.rights import rights_of
 from muster_protocol.control import permissions
 from muster_protocol.control.methods import METHODS
@@ -169,6 +170,8 @@ async def test_each_way_to_lose_commits_or_redundancy_is_a_problem(site: Site) -
     await site.serve("synchronous")
     await site.report(2, "starting", note="start failed")
     assert await problems() == [(Severity.WARNING, "start failed")]
+    await site.daemon.ask("hosts.drain", node=site.hosts[2])
+    assert await problems() == [(Severity.INFO, "is drained")]
     await site.serve()
     assert await problems() == [(Severity.ERROR, "commits wait")]
     await site.report(0, "starting")
@@ -189,6 +192,8 @@ async def test_a_restart_waits_for_each_standby_and_takes_the_primary_last(site:
         row = await site.row("db")
         restarted = [each.node for each in row.copies if each.version == row.program.version]
         assert (len(restarted), site.hosts[0] in restarted) == (count, count == 3)
+        shown = activities((row, each) for each in row.copies)
+        assert any("needs two current servers" in each.text for each in shown) == (count < 3)
         await site.serve("synchronous", "streaming")
 
 
@@ -262,7 +267,9 @@ async def test_a_program_keeps_the_database_that_it_has(site: Site) -> None:
     for database, secret in (("blog", "url"), ("shop", "own")):
         with pytest.raises(Refused, match="has another database"):
             await give(database, secret)
-    await site.ask("postgres.user", database="shop", is_new=True)
+    await give("blog", "second", dry_run=False)
+    rotated = await site.ask("postgres.user", database="shop", is_new=True)
+    assert rotated.holders == [("web", "url")]
     await give("shop")
     await give("shop", dry_run=False)
     moved = declarations("db", replace(SETTINGS, port=5442), user="postgres", on=site.hosts)
