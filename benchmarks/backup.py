@@ -1,4 +1,4 @@
-"""`muster backup` of a volume with 150,000 small files, compared with `tar`.
+"""`muster backup` of 150,000 small files, compared with `tar`.
 
 Run by `make bench NAME=backup`, as root. The program runs on btrfs, and has one replica. The backup
 is taken on the program's host, so the archive comes from the replica through two daemons. `tar`

@@ -1,4 +1,4 @@
-"""A small change of a large image: `--push` against `podman save | ssh podman load` (root).
+"""A small change of a large image: `--push` against ssh (root).
 
 A booted laptop sends new builds to three booted hosts, by turns in each way. A time ends when the
 Podman of each host has the image. The bytes are all that the laptop's interface has sent meanwhile,

@@ -93,7 +93,10 @@ def _program(program: Program, name: str, rights: Rights) -> Program:
 
 
 def _program_row(row: p.ProgramRow, rights: Rights) -> p.ProgramRow:
-    return replace(row, program=row.program and _program(row.program, row.name, rights))
+    def shown(each: p.ProgramRow) -> p.ProgramRow:
+        return replace(each, program=each.program and _program(each.program, row.name, rights))
+
+    return replace(shown(row), jobs=list(map(shown, row.jobs)))
 
 
 def _covered(rows: list[Any], rights: Rights) -> list[Any]:

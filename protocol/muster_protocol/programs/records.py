@@ -453,7 +453,7 @@ class Task(Record, frozen=True, kw_only=True):
         plain = [
             each.name
             or each.unit.removesuffix(".service")
-            or (each.container or Container(image=each.command[0])).image.split("/")[-1]
+            or (each.container or Container(image="".join(each.command[:1]))).image.split("/")[-1]
             for each in self.members
         ]
         return tuple(

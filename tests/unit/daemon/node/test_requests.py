@@ -43,4 +43,5 @@ def test_what_changes_nothing_is_a_read() -> None:
     kinds = {name: row.kind for name, row in METHODS.items()}
     assert [name for name in METHODS if kinds[name] == "read" and is_audited[name]] == []
     silent = [name for name in METHODS if kinds[name] == "command" and not is_audited[name]]
-    assert silent == ["exec.send", *BY_ANOTHER]  # `exec.start` has left the event
+    # `exec.start` has left the event, and Patroni writes every two seconds.
+    assert silent == ["exec.send", *BY_ANOTHER, "patroni.write"]

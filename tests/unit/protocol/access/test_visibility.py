@@ -21,7 +21,8 @@ def filled(kind, text):
     info = msgspec.inspect
     match kind:
         case info.StructType() if kind.cls is not Program:
-            return kind.cls(**{field.name: filled(field.type, text) for field in kind.fields})
+            fields = (field for field in kind.fields if field.name != "jobs")  # they are rows again
+            return kind.cls(**{field.name: filled(field.type, text) for field in fields})
         case info.ListType():
             return [filled(kind.item_type, text)]
         case info.DictType():
@@ -55,7 +56,7 @@ def test_values_of_variables_and_files_need_the_role_deploy():
     row = p.ProgramRow(
         name="shop", state="", copies=[], program=Program(task=Task(members=(member,)))
     )
-    result = p.ExplainResult(program=row, choices=[])
+    result = p.ExplainResult(program=msgspec.structs.replace(row, jobs=[row]), choices=[])
     assert "4711" not in repr(visible(result, SHOP))
     assert visible(result, rights_of(["deploy:shop"])) == result
 

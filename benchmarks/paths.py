@@ -1,4 +1,4 @@
-"""GET requests through 200 routes with paths and lists, against 0.5.0 without.
+"""200 routes with paths and lists, against 0.5.0 without.
 
 Each side is one node on loopback, whose routes all lead to one nginx. Today's code runs the issuer
 and a front, with a trusted proxy, and each route has a path and three allowed networks. wrk loads
@@ -87,7 +87,7 @@ def main() -> None:
     add_record_option(parser)
     args = parser.parse_args()
     with contextlib.ExitStack() as stack:
-        record = stack.enter_context(recording("route_rules", args, round_s=args.seconds))
+        record = stack.enter_context(recording("paths", args, round_s=args.seconds))
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         listens = " ".join(f"listen {each}.1:{PORT};" for each in NETWORKS.values())
         (directory / "nginx.conf").write_text(NGINX.format(listens=listens))
