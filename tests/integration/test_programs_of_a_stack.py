@@ -87,19 +87,19 @@ def test_the_lines_of_a_failed_first_migration_are_shown_alone_and_once(make_clu
         command = ["sh", "-c", "trap 'seq 20; exit' TERM; touch $MUSTER_DATA/up; sleep 600 & wait"]
         [[shop.members]]
         name = "migrate"
-        command = ["sh", "-c", "until rm $MUSTER_DATA/up; do sleep 1; done; echo no table; exit 1"]
+        command = ["sh", "-c", "until rm $MUSTER_DATA/up; do sleep 1; done; echo 'no\tid'; exit 1"]
         migration = true
         [[shop.members]]
         name = "app"
         command = "sleep 600"
     """)
     output = muster(node, "apply", "--yes", str(tmp_path / "shop.toml"), code=1)
-    assert "migrate: no table" in output
+    assert "migrate: no     id" in output
     assert "db: 20" not in output
 
     def stored(client):
         lines = client.stream("programs.logs", name="shop", member="migrate", failed=True)
         return [each.text for each in lines]
 
-    assert wait_for(lambda: node.query(stored), TIMEOUT_S, "no lines").count("no table") == 1
+    assert wait_for(lambda: node.query(stored), TIMEOUT_S, "no lines").count("no\tid") == 1
     assert "whole group: name shop" in muster(node, "data", "ls", "shop/db", code=5)

@@ -256,7 +256,8 @@ def _place(
         plan.hosts[name] = host.node
         used_bytes[host.node, host.device] += size
         when = render.local_time(manifest.volumes[name].wall)
-        plan.notes.append(f"{name}: {short_size(size)} as of {when} go to {host.node}")
+        archived = short_size(manifest.volumes[name].bytes)
+        plan.notes.append(f"{name}: {archived} as of {when} go to {host.node}")
 
 
 # --- the end --------------------------------------------------------------------------------------
