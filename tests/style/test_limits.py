@@ -51,10 +51,12 @@ def daemon(name: str) -> Any:
     return operator.attrgetter(constant)(importlib.import_module(f"muster.{module}"))
 
 
-def reserved(prefix):
+def reserved(prefix, *, is_upkeep=False):
     """The capacity beyond the store's limit for records of this kind."""
     limit = limits.STORE_BYTES_MAX
-    return reserve.limit_for(prefix, exists=True, growth=1, limit=limit) - limit
+    change = {"exists": True, "growth": 1, "is_upkeep": is_upkeep}
+    version = features.QUOTAS.cluster_version
+    return reserve.limit_for(prefix, **change, limit=limit, version=version) - limit
 
 
 def protocol(name: str) -> Any:
@@ -171,8 +173,11 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
             for fraction in ("OPEN_SOCKETS_FRACTION", "USER_FRACTION")],
     },
     "Store": {
+        "keys and entries in the store": [limits.STORE_KEYS_MAX],
         "size of the store": [limits.STORE_BYTES_MAX, FULL_PERCENT, reserved("\0places/"),
-                              features.RESERVE.cluster_version, reserved("\0states/")],
+                              reserved("\0states/"),
+                              reserved("\0code/") - reserved("\0states/", is_upkeep=True)],
+        "states and entries of one program": [],
         "key": [limits.KEY_BYTES_MAX],
         "value": [limits.VALUE_BYTES_MAX],
         "transaction": [limits.TRANSACTION_MAX, limits.TRANSACTION_MAX,
@@ -254,6 +259,10 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
         "output kept on a host": [TWO_FILES, daemon("worker.output.logs:FILE_BYTES_MAX"),
                                   daemon("worker.output.logs:TOTAL_BYTES_MAX"),
                                   daemon("worker.output.logs:RETENTION_S")],
+        "stored last lines of a failure": [
+            protocol(f"programs.last_lines:{x}_MAX") for x in ("LINES", "BYTES", "LINE_BYTES")],
+        "failures with stored lines": [protocol("programs.last_lines:RECORDS_MAX")],
+        "a host stores the lines of failures": [protocol("programs.last_lines:REPEAT_INTERVAL_S")],
         "job waits for a lost reader of its output": [
             daemon("worker.output.job_output:READER_TIMEOUT_S")],
         "fencing command": [
