@@ -135,6 +135,9 @@ def findings(
     if any(each.is_paused for each in reports.values()):
         text = f"{subject} does not fail over, because Patroni is paused"
         yield "patroni", Severity.WARNING, text, f"muster postgres ctl {name} resume"
+    if primary and reports[primary].is_archive_late:
+        text = f"{subject} fills its disk with WAL that is not archived"
+        yield "database-archive", Severity.WARNING, text, logs
     if low := sorted(host for host, each in reports.items() if each.is_disk_low):
         text = f"the disk of {subject} is almost full on {', '.join(low)}"
         yield (

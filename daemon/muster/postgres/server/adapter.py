@@ -103,9 +103,9 @@ class _Handler(BaseHTTPRequestHandler):
     disable_nagle_algorithm = True
     timeout = LOGIN_TIMEOUT_S
     server: Adapter
+    _watched: tuple[str, int] | None
 
     def do_GET(self) -> None:
-        self._watched: tuple[str, int] | None = None
         status = 200
         index = 0
         try:
@@ -128,6 +128,7 @@ class _Handler(BaseHTTPRequestHandler):
 
     def _reply(self) -> tuple[str, int]:
         adapter = self.server
+        self._watched = None
         if not (user := adapter.user_of(self.headers.get("Authorization", ""))):
             self.close_connection = True
             raise _Refusal(Code.DENIED)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import fcntl
 import ipaddress
 import re
@@ -21,6 +22,9 @@ WAL_SEGMENT: Final = re.compile("[0-9A-F]{24}")
 
 FREE_BYTES_MIN: Final = 10 * 2**30
 """More than the WAL that a primary keeps for a standby."""
+
+ARCHIVE_DELAY_MAX_S: Final = 300.0
+"""PostgreSQL retries a failed `archive_command` each minute."""
 
 
 class Place:
@@ -47,6 +51,15 @@ class Place:
     def is_disk_low(self) -> bool:
         usage = shutil.disk_usage(self.directory)
         return usage.free < min(FREE_BYTES_MIN, usage.total // 10)
+
+    def is_archive_late(self, *, wall: float) -> bool:
+        """Whether a WAL segment has waited for `archive_command` for too long."""
+        with contextlib.suppress(FileNotFoundError):  # it was archived meanwhile
+            oldest = min(
+                self.data.glob(f"pg_wal/archive_status/{'[0-9A-F]' * 24}.ready"), default=None
+            )
+            return oldest is not None and wall - oldest.stat().st_mtime > ARCHIVE_DELAY_MAX_S
+        return False
 
     def listen_addresses(self, host: str) -> list[str]:
         """A floating address comes and goes, so it needs the wildcard of its family."""

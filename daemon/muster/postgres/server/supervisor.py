@@ -143,7 +143,12 @@ class Supervisor:
     def _step(self) -> None:
         place = self._place
         report = self._running[1].report() if self._running else self._report or _at_rest(place)
-        report = replace(report, closed_ports=self._closed_ports, is_disk_low=place.is_disk_low())
+        report = replace(
+            report,
+            closed_ports=self._closed_ports,
+            is_disk_low=place.is_disk_low(),
+            is_archive_late=report.role == "primary" and place.is_archive_late(wall=time.time()),
+        )
         self._report = report
         if report.role == "primary":
             try_lock(self._primary_lock)

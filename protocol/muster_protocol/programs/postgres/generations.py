@@ -47,6 +47,7 @@ class Report(Record, frozen=True, kw_only=True):
     """The hosts that stream from this primary."""
     is_paused: bool = False
     is_disk_low: bool = False
+    is_archive_late: bool = False
     closed_ports: dict[str, int] = msgspec.field(default_factory=dict)
     """The other servers that it cannot reach, by host."""
     note: str = ""

@@ -167,6 +167,8 @@ async def test_each_way_to_lose_commits_or_redundancy_is_a_problem(site: Site) -
     await site.serve("synchronous", "streaming", closed_ports={site.hosts[1]: 8008})
     assert await problems() == [(Severity.WARNING, f"of {site.hosts[1]}")]
     assert (await site.ask("postgres.list")).databases[0].servers[0].is_cut_off
+    await site.serve("synchronous", "streaming", is_archive_late=True)
+    assert await problems() == [(Severity.WARNING, "not archived")]
     await site.serve("synchronous")
     await site.report(2, "starting", note="start failed")
     assert await problems() == [(Severity.WARNING, "start failed")]
