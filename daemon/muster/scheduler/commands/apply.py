@@ -299,8 +299,8 @@ def _plan(
     if _route_names(fields["program"] for fields in wanted.values()):  # these need the ingress
         others = [name for name in others if not is_part(running[name].task)]
     lasting = [x for x in others if is_database(running[x]) or is_database_address(running[x])]
-    retained = lasting if args.prune else others
-    removed = [name for name in others if name not in retained]
+    others = [name for name in others if name not in lasting]
+    retained, removed = ([], others) if args.prune else (others, [])
     if removed:
         with _refused_for(f"--prune would remove {', '.join(removed)}"):
             context.require("programs.remove")

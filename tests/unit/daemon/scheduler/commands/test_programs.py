@@ -24,9 +24,10 @@ from muster_protocol.control.programs import (
 from muster_protocol.errors import MusterError, RemoteError
 from muster_protocol.programs.agent_names import shard_of
 from muster_protocol.programs.exchange import InstanceState, Phase
-from muster_protocol.programs.records import PROGRAMS
+from muster_protocol.programs.postgres.declaration import Settings, declarations
+from muster_protocol.programs.records import PROGRAMS, record_bytes
 from muster_protocol.scheduler.overview import Overview
-from muster_protocol.store.commands import Delete
+from muster_protocol.store.commands import Delete, Put
 from muster_protocol.worker.messages import Output
 from testkit.commandline import Outcome, muster
 from testkit.fake_daemon import FakeDaemon
@@ -765,6 +766,17 @@ def file(tmp_path: Path) -> Path:
     (tmp_path / "web.password").write_bytes(b"pw")
     (tmp_path / "programs.toml").write_text(FILE)
     return tmp_path / "programs.toml"
+
+
+def test_apply_neither_prunes_a_database_nor_suggests_it(
+    at: Muster, cluster: ProgramsDaemon, file: Path
+) -> None:
+    settings = Settings(directory="/srv/db", version=15)
+    program = declarations("orders", settings, user="postgres", on=("h0", "h1", "h2"))["orders"]
+    cluster.cluster.change(Put(PROGRAMS + "orders", record_bytes(program)))
+    for options in ((), ("--prune",)):
+        assert "orders" not in at("apply", str(file), "--yes", *options).out
+    assert "orders" in at("ps").out
 
 
 def test_a_file_declares_many_programs(
