@@ -390,6 +390,6 @@ def _last_lines(context: Context, name: str, slot: str, epoch: int, member: str 
         repeated = (item.text for item in items if item.is_note and item.text in texts)
         member = next(repeated, member).partition(": ")[0]
         prefix = f"{member}: " if member else ""
-        return [f"  {text}" for text in texts if text.startswith(prefix)][-LINES:]
+        return [f"  {text.expandtabs()}" for text in texts if text.startswith(prefix)][-LINES:]
     except (RequestError, Unreachable) as error:  # the verdict matters more
         return [f"its last lines are not available now: {error}"]
