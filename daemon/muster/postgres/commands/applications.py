@@ -51,8 +51,8 @@ END $$;
 """
 """A locale of the C library could be missing on the next primary, which then accepts no client."""
 
-ICU_SINCE: Final = 15
-DATLOCALE_SINCE: Final = 17
+FIRST_PG_WITH_ICU: Final = 15
+FIRST_PG_WITH_DATLOCALE: Final = 17
 
 
 def _check_options(args: argparse.Namespace, secret: str) -> None:
@@ -68,13 +68,13 @@ def _check_options(args: argparse.Namespace, secret: str) -> None:
         raise UsageError(f"--locale takes a language tag such as en-US, not {args.locale!r}")
 
 
-def creation_script(name: str, locale: str | None, version: int) -> str:
+def creation_script(name: str, locale: str | None, pg_major: int) -> str:
     """Errors: UsageError."""
     if locale is None:
         return CREATE.format(name=name, options="")
-    if version < ICU_SINCE:
-        raise UsageError(f"--locale needs PostgreSQL {ICU_SINCE} or later")
-    column = "daticulocale" if version < DATLOCALE_SINCE else "datlocale"
+    if pg_major < FIRST_PG_WITH_ICU:
+        raise UsageError(f"--locale needs PostgreSQL {FIRST_PG_WITH_ICU} or later")
+    column = "daticulocale" if pg_major < FIRST_PG_WITH_DATLOCALE else "datlocale"
     check = CHECK_LOCALE.format(name=name, locale=locale, column=column)
     options = f'TEMPLATE template0 LOCALE_PROVIDER icu ICU_LOCALE "{locale}"'
     return check + CREATE.format(name=name, options=options)
