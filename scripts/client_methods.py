@@ -147,8 +147,15 @@ def generated() -> dict[Path, str]:
     files = {SOURCE / "requests.py": requests()}
     for source in sorted(SOURCE.glob("[a-z]*.py")):
         text = files.get(source) or source.read_text()
-        files[SOURCE / "blocking" / source.name] = NOTICE.format(source.name) + without_async(text)
+        text = _with_sorted_imports(without_async(text))
+        files[SOURCE / "blocking" / source.name] = NOTICE.format(source.name) + text
     return files
+
+
+def _with_sorted_imports(text: str) -> str:
+    """`Iterator` has another place in the alphabet than `AsyncIterator`."""
+    names = r"(?<=from collections\.abc import )\w.*"
+    return re.sub(names, lambda found: ", ".join(sorted(found[0].split(", "))), text)
 
 
 if __name__ == "__main__":
