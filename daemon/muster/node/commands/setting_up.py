@@ -292,7 +292,8 @@ class NewNode:
         while True:
             status = client.status()
             is_late = time.monotonic() > deadline
-            is_enough = (is_late or is_restored) and status.verdict == "DEGRADED"
+            is_held = any(each.key == "programs" for each in status.problems)  # until a later step
+            is_enough = (is_late or is_restored or is_held) and status.verdict == "DEGRADED"
             if status.verdict == "HEALTHY" or is_enough:
                 return status
             if is_late:

@@ -13,7 +13,7 @@ from muster.base.config.load import ONLY_LOOPBACK
 from muster.node.commands import setting_up
 from muster.node.commands.setting_up import with_settings
 from muster.scheduler.commands.waiting import NotDone
-from muster_protocol.control.methods import ConfigItem, ConfigResult, JoinResult
+from muster_protocol.control.methods import ConfigItem, ConfigResult, JoinResult, Problem
 from muster_protocol.errors import UsageError
 from testkit.commandline import muster
 from testkit.fake_daemon import FakeDaemon, a_status
@@ -92,6 +92,11 @@ def test_a_host_joins_a_cluster_that_has_another_problem(
     assert status.verdict == "DEGRADED"
     with pytest.raises(NotDone, match="not healthy yet"):
         node.start()
+    # A restored cluster stays on hold until all hosts have joined, so waiting would not help.
+    monkeypatch.setattr(setting_up, "HEALTHY_TIMEOUT_S", 60.0)
+    held = a_status(verdict="DEGRADED", problems=[Problem(what="", next="", key="programs")])
+    daemon.answers("status", held, a_status())
+    assert node.start() == held
 
 
 def test_a_configuration_with_a_byte_order_mark_is_read(tmp_path: Path) -> None:
