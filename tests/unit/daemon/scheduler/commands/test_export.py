@@ -142,6 +142,9 @@ def generated(rng, n):
             "stop-signal": "int", "shm-size": "0.3M", "tmpfs": "/t", "read-only": True,
             "cap-add": "cap_kill", "cap-drop": "ALL", "security-opt": "no-new-privileges:true",
             "pids-limit": 9, "ulimit": "nofile=9", "route": [f"{n}.{k}.test:80", f"{n}.{k}.Lan:81"],
+        }) | one({}, {}, {
+            "route": f"{n}.{k}.test/api:80", "redirect": f"w{n}.{k}.test=example.org",
+            "allow-from": f"{n}.{k}.test/api/a=10.0.0.0/8,::1",
         })  # fmt: skip
 
     volume = {"data": [f"/srv/{n}/", f"/var/{n}"][: one(1, 2)]} | some({
@@ -168,6 +171,7 @@ def generated(rng, n):
         {"unit": f"u{n}"} | some({"stop-after": time()}),
         {"members": stack, "network": "private"} | one({}, volume),
         {"units": [f"u{n}"], "members": [{"command": "a", "once": True}, command(), container()]},
+        {"members": [command(), {"command": "a", "migration": True}, container()]},
         {"command": "cart.py"} | agent | process() | some({"deps": True}),
         {"module": "a.b:C", "python": "/bin/python"} | agent,
         {"command": "serve", "deps": True, "project": "."},
@@ -189,6 +193,7 @@ def keys_of(table):
 def test_export_and_apply_change_nothing_for_generated_programs(site, seed):
     rng = random.Random(seed)
     used = {"push", "stored-image", "secret-env"}  # compose/commands/test_apply.py exports these
+    used |= {"trusted-proxy", "tcp-balancer"}  # and integration/test_ingress_rules.py these
     for n in range(250):
         table = generated(rng, n)
         try:
