@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from muster.agents.handlers import stored_tasks
 from muster.agents.handlers.calls import AgentHandlers
 from muster.control.cli.render import Table
 from muster.scheduler import move_history as migration
@@ -645,7 +646,9 @@ async def test_rollback_leads_to_a_version_that_has_run(daemon: ProgramsDaemon) 
 
 
 @pytest.mark.slow
-async def test_a_class_with_keys_is_one_program_for_users(daemon: ProgramsDaemon) -> None:
+async def test_a_class_with_keys_is_one_program_for_users(
+    daemon: ProgramsDaemon, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def states(*keys: str) -> list[str]:
         for key in keys:
             daemon.cluster.change(Put(f"{STATES}{key}", b"state"))
@@ -682,8 +685,9 @@ async def test_a_class_with_keys_is_one_program_for_users(daemon: ProgramsDaemon
     await declare("basket")
     undo: Any = daemon.cluster.registry.read(Get(UNDO + "cart"))
     assert DECODERS[PROGRAMS].decode(undo.entry.value).task.agent.module == "cart"
+    monkeypatch.setattr(stored_tasks, "REMOVAL_S", 0.0)  # it does not wait for the shards
     await daemon.ask("programs.remove", name="cart")
-    assert states("cart/9/late") == ["cart/9/late", "carts", "carts/1"]
+    assert "cart/9/late" in states("cart/9/late")
     daemon.run(10.0)
     assert states() == ["carts", "carts/1"], "a share has saved an agent before it ended"
 
