@@ -52,6 +52,10 @@ LOG_ENCODER: Final = {
 }
 """Caddy logs each failed request, and these fields may hold a visitor's credentials."""
 
+BODY_GUARD: Final = {"handler": "request_body", "max_size": 2**53}
+"""Go reads a request's body once more after its last byte. If a quick response has closed the body
+by then, Go cuts that response short. This wrapper remembers where the body has ended."""
+
 REPLAYED_HEADERS: Final = ("Idempotency-Key", "X-Idempotency-Key")
 """Go repeats even a POST with one of these if a reused connection closes without a response."""
 
@@ -172,8 +176,8 @@ def _http(settings: Settings, ask_port: int, *more: str) -> Json:
 def _https(settings: Settings) -> Json:
     replayed: list[Json] = [{"header": {name: []}} for name in REPLAYED_HEADERS]
     routes: list[Json] = [
-        {"match": replayed, "handle": [_proxy({"enabled": False})], "terminal": True},
-        {"handle": [_proxy({"max_idle_conns_per_host": 256, "idle_timeout": "2m"})]},
+        {"match": replayed, "handle": [BODY_GUARD, _proxy({"enabled": False})], "terminal": True},
+        {"handle": [BODY_GUARD, _proxy({"max_idle_conns_per_host": 256, "idle_timeout": "2m"})]},
     ]
     return {**_server(settings, settings.https_port, routes), "tls_connection_policies": [{}]}
 

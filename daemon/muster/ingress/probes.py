@@ -147,7 +147,7 @@ class Probes:
         async with self._handshakes:
             if state.failures:
                 await trio.to_thread.run_sync(self._repair, name, state)
-            if state.failures or not state.stored_ns:
+            if state.is_probed or not state.stored_ns:  # a renewal is an order, too
                 async with self._next_order:
                     await self._clock.sleep(ORDER_INTERVAL_S)
             certificate = await self._handshake(name)
