@@ -2,6 +2,7 @@
 
 import contextlib
 import http.client
+import os
 import shutil
 
 import psutil
@@ -59,6 +60,7 @@ def test_rules_apply_to_each_request_and_change_without_a_restart(make_cluster, 
     wait_for(lambda: site(sites, "/admin", CLERK) == 403, TIMEOUT_S, "the list has not changed")
     assert site(sites, "/admin/pay") == "shop"
     assert proxy_pids(sites) == proxies
+    check_quick_responses(sites, psutil.Process(proxies))
     file.write_text(sites.muster("export", "api"))
     assert "shop.test/admin/db stays routed" in sites.muster("apply", file, "--prune", "--yes")
 
@@ -71,6 +73,17 @@ def proxy_pids(sites):
 def site(sites, path, source=OUTSIDER, **headers):
     answer = sites.request("shop.test", path=path, source=source, **headers)
     return answer if isinstance(answer, int) else answer["site"]
+
+
+def check_quick_responses(sites, caddy):
+    """With a low priority, Caddy's writer loses its core to the backend, whose response wins."""
+    page = "x" * 9_000
+    sites.run("long", 18003, says=page)
+    sites.serial("long.test")
+    for thread in caddy.threads():
+        os.setpriority(os.PRIO_PROCESS, thread.id, 19)
+    for _ in range(60):
+        assert sites.request("long.test", "POST", "/", b"x")["site"] == page
 
 
 def check_paths(sites):
