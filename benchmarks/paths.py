@@ -2,7 +2,7 @@
 
 Each side is one node on loopback, whose routes all lead to one nginx. Today's code runs the issuer
 and a front, with a trusted proxy, and each route has a path and three allowed networks. wrk loads
-the sides in turns, while the other ingress is stopped. It needs Debian's caddy, haproxy, nginx and
+the sides in turns, while the other ingress is frozen. It needs Debian's caddy, haproxy, nginx and
 wrk.
 """
 
@@ -10,12 +10,17 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import itertools
 import re
 import statistics
 import subprocess
 import tempfile
+import time
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
+
+import psutil
 
 from muster.entry_points import WORKER
 from muster.node.commands.local_cluster import LocalCluster, launch
@@ -56,13 +61,22 @@ def declare(cluster: LocalCluster, *, has_rules: bool) -> Sites:
         ]
     sites.enable(*ingress)
     sites.muster("run", "--name", "sites", "--on", "n1", *options, "--", "sleep", "9999")
-    await_routes(sites)
-    sites.muster("stop", "ingress")
+    sites.ask(lambda client: not any(row.problem for row in client.admin.routes().routes))
     return sites
 
 
-def await_routes(sites: Sites) -> None:
-    sites.ask(lambda client: not any(row.problem for row in client.admin.routes().routes))
+@contextlib.contextmanager
+def frozen(sites: Sites) -> Iterator[None]:
+    """Only the side under load pays for its polls. A health check allows 5 s."""
+    programs = psutil.Process(sites.cluster.nodes[0].worker.pid).children(recursive=True)
+    for each in programs:
+        each.suspend()
+    try:
+        yield
+    finally:
+        for each in programs:
+            each.resume()
+        time.sleep(0.5)  # it asks for new backends
 
 
 def rate(sites: Sites, seconds: int) -> float:
@@ -70,10 +84,7 @@ def rate(sites: Sites, seconds: int) -> float:
     script.write_text(RESOLVE.format(address=sites.cluster.host(1)))
     url = f"https://{NAMES[100]}:{HTTPS_PORT}{PATH}/orders"
     argv = ["wrk", "-t1", "-c32", f"-d{seconds}s", "-s", str(script), url]
-    sites.muster("start", "ingress")
-    subprocess.run(argv, check=True, capture_output=True)  # until the first probes are over
     output = subprocess.run(argv, check=True, capture_output=True, text=True).stdout
-    sites.muster("stop", "ingress")
     found = re.search(r"Requests/sec: +([0-9.]+)", output)
     if found is None or "Non-2xx" in output or "Socket errors" in output:
         raise SystemExit(f"requests have failed:\n{output}")
@@ -82,8 +93,8 @@ def rate(sites: Sites, seconds: int) -> float:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--seconds", type=int, default=5, help="the length of each turn")
+    parser.add_argument("--rounds", type=int, default=15)
+    parser.add_argument("--seconds", type=int, default=2, choices=(1, 2, 3), help="of each turn")
     add_record_option(parser)
     args = parser.parse_args()
     with contextlib.ExitStack() as stack:
@@ -102,7 +113,10 @@ def main() -> None:
             sides[side] = declare(cluster, has_rules=side != RELEASE)
         ratios = []
         for number in range(args.rounds):
-            rates = {side: rate(sides[side], args.seconds) for side in in_turn([*sides], number)}
+            rates = {}
+            for side, other in itertools.permutations(in_turn([*sides], number)):
+                with frozen(sides[other]):
+                    rates[side] = rate(sides[side], args.seconds)
             for side in sides:
                 record.add(CASE, side, rate=rates[side])
             ratios.append(rates["muster"] / rates[RELEASE])
