@@ -154,10 +154,15 @@ CLIENT: Final = """
 {hops}
     # Applications believe these headers.
     acl is_direct var(req.hops) -m int 1
+    # One search spares most requests several in each header.
+    acl has_rare req.hdr_names -i -m reg '_|(real|client|ing).ip|original|rewrite|(^|,)forwarded'
+    http-request set-var(req.rare) bool(1) if has_rare
+    acl rare var(req.rare) -m found
     acl trusts var(txn.bank),concat(trusts),{find} -m found
     http-request del-header x-forwarded- -m beg if is_direct
-    http-request del-header ^(cf.connecting|(true|fastly|x).client).ip -m reg if is_direct trusts
-    http-request del-header ^(forwarded$|x(_forwarded.|-forwarded_|.real.ip)) -m reg
+    http-request del-header ^(true|fastly|x).client.ip -m reg if rare is_direct trusts
+    http-request del-header ^cf.connecting.ip -m reg if rare is_direct trusts
+    http-request del-header ^(forwarded$|x(_forwarded.|-forwarded_|.real.ip)) -m reg if rare
     http-request set-header x-forwarded-for %[var(req.client)]
     http-request set-header x-forwarded-host %[req.fhdr(host)]
     http-request set-header x-forwarded-proto https
@@ -182,11 +187,14 @@ HOP: Final = """
 
 GUARDS: Final = r"""
     http-request set-var(req.plain) path,url_dec,lower
+    # Most paths have only plain segments, and need none of the searches below.
+    http-request set-var(req.odd) bool(1) if {{ path_reg '[^A-Za-z0-9_/.-]|/[/.]|\.(/|$)' }}
+    acl odd var(req.odd) -m found
     # Backends that ignore case read these four letters as i, k and s.
     acl folds var(req.plain) -m reg '\xc4[\xb0\xb1]|\xe2\x84\xaa|\xc5\xbf'
-    http-request set-var(req.plain) 'var(req.plain),regsub(\xc4\xb0|\xc4\xb1,i,g)' if folds
-    http-request set-var(req.plain) 'var(req.plain),regsub(\xe2\x84\xaa,k,g)' if folds
-    http-request set-var(req.plain) 'var(req.plain),regsub(\xc5\xbf,s,g)' if folds
+    http-request set-var(req.plain) 'var(req.plain),regsub(\xc4\xb0|\xc4\xb1,i,g)' if odd folds
+    http-request set-var(req.plain) 'var(req.plain),regsub(\xe2\x84\xaa,k,g)' if odd folds
+    http-request set-var(req.plain) 'var(req.plain),regsub(\xc5\xbf,s,g)' if odd folds
     http-request set-var(req.at) var(txn.host),concat(,req.plain,/)
     acl is_decoded var(req.plain) -m beg /
     acl is_rooted url -m beg /
@@ -197,9 +205,9 @@ GUARDS: Final = r"""
     acl is_odd var(req.plain) -m reg '/[/ ]|[. ](/|$)|[\\;#?%]'
     acl starts_odd var(req.plain) -m reg '^/([/ ]|[^/]*([. ](/|$)|[\\;#?%]))'
     http-request set-var(req.guard) var(txn.bank),concat(guard:,req.at),{find}
-    http-request set-var(req.guard) var(txn.bank),concat(below:,req.at),{find} if is_odd
-    http-request set-var(req.any) bool(1) if starts_odd or climbs or hides or !is_decoded
-    http-request set-var(req.any) bool(1) if !is_rooted
+    http-request set-var(req.guard) var(txn.bank),concat(below:,req.at),{find} if odd is_odd
+    http-request set-var(req.any) bool(1) if odd starts_odd or odd climbs or odd hides
+    http-request set-var(req.any) bool(1) if !is_rooted or !is_decoded
     acl is_any var(req.any) -m found
     http-request set-var(req.guard) var(txn.bank),concat(strict:,txn.host,/),{find} if is_any
     acl is_guarded var(req.guard) -m found
@@ -210,10 +218,10 @@ GUARDS: Final = r"""
     http-request return status 403 {refusal} if is_refused
     # A program that has only one path must not get requests for its other ones.
     acl is_part var(txn.bank),concat(part:,req.key),{find} -m found
-    http-request return status 400 {plain} "This path leaves its directory.\n" if climbs is_part
+    http-request return status 400 {plain} "The path leaves its directory.\n" if odd climbs is_part
     # Some frameworks take the path from these headers.
     acl has_lists var(txn.bank),concat(strict:,txn.host,/),{find} -m found
-    http-request del-header ^x.(original|rewrite).ur[il]$ -m reg if has_lists or is_part
+    http-request del-header ^x.(original|rewrite).ur[il]$ -m reg if rare has_lists or rare is_part
 """
 
 SLOT: Final = """
