@@ -209,6 +209,8 @@ SAMPLES = {
     "program": {"task": {"command": ["true"]}},
     "parts": {"a": "b"},
     "role": "view",
+    "certificates": {},
+    "database": "shop",
     "sha256": "0" * 64,
     "signs": ["cpu"],
     **{field: {} for field in ("sealed", "secrets", "states", "entries", "report")},
@@ -226,6 +228,12 @@ def params_of(method, name):
                 hints[field.name], []
             )
             params[field.name] = SAMPLES.get(field.name, plain)
+    if method == "patroni.report":
+        params["report"] = {"role": "primary"}
+    if method == "postgres.give":
+        params["program"] = name
+    if method == "patroni.write":
+        params["value"] = None
     if method == "shared.put":
         params["type"] = "map"
     if method == "kv.transact":
