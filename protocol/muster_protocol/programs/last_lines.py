@@ -23,7 +23,7 @@ LAST_LINES: Final = "\0last-lines/"
 
 LINES_MAX: Final = 40
 BYTES_MAX: Final = 4_096
-"""Of one failure. The end of a Python traceback fits."""
+"""These limit one failure. The end of a Python traceback fits."""
 
 LINE_BYTES_MAX: Final = 1_000
 """One long line must not displace all others."""

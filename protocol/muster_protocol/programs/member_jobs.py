@@ -24,7 +24,7 @@ class MemberJob(Record, frozen=True, kw_only=True):
 
     allocation: Allocation = Allocation()
     epoch: UInt = 0
-    """Of the group's instance that has got the newest run. No other one may start it."""
+    """Names the group's instance that has got the newest run. No other one may start it."""
     run: UInt = 0
     """Identifies that run. It follows the store's revision, so it never repeats."""
     assigned_wall: float = 0.0

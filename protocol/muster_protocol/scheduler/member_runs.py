@@ -255,7 +255,7 @@ def job_views(
     notes: Mapping[InstanceKey, Reason],
     wall: float,
 ) -> Iterator[JobView]:
-    """What users see of all members with a schedule."""
+    """Describe all members with a schedule for users."""
     for (name, member), entry in stored.jobs.items():
         group = stored.programs.get(name)
         job = entry.record

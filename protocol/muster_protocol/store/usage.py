@@ -1,4 +1,4 @@
-"""What the agents of each program take of the store, and the quotas that limit it.
+"""Counts the space that each program's agents take in the store, and keeps their quotas.
 
 The counters are derived from the entries: the registry updates them with each change, and rebuilds
 them from a snapshot. So they are in neither the snapshot nor the fingerprint. With them, no listing

@@ -1,4 +1,4 @@
-"""Who works on the stored tasks of programs (`agents.stored.tasks`): requests, and the leader."""
+"""Requests and the leader work on the stored tasks of programs (`agents.stored.tasks`)."""
 
 from __future__ import annotations
 

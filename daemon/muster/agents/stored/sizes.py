@@ -1,4 +1,4 @@
-"""What takes the space of the store, by program and by key. No entry is read for this."""
+"""Lists the used space of the store by program and by key, without reading any entry."""
 
 from __future__ import annotations
 

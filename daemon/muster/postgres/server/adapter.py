@@ -1,6 +1,6 @@
 """Answers the few requests of etcd's API v2 that Patroni sends, on a port of loopback.
 
-This is private. Patroni has no stable interface for further stores, so it is told that this is
+This is private. Patroni has no stable interface for further stores, so its settings call this
 etcd. Every local user reaches the port, so it needs a password.
 """
 

@@ -34,7 +34,7 @@ Standby = Literal["synchronous", "streaming", "behind"]
 
 
 class Report(Record, frozen=True, kw_only=True):
-    """What one server says about itself. It changes rarely, because each change is stored."""
+    """A server's report on itself. It changes rarely, because each change is stored."""
 
     role: Literal["waiting", "starting", "standby", "primary"]
     """While it is `waiting`, Patroni does not run."""

@@ -1,4 +1,4 @@
-"""What follows from the reports of a database's servers."""
+"""Derives the state of a database from the reports of its servers."""
 
 from __future__ import annotations
 
