@@ -6,6 +6,7 @@
   leadership stays. The oldest problem comes first.
 - **Only what helps.** If another host has the same problem, programs and the leadership stay.
 - **Never against the quorum.** The leadership moves only while more voters answer than must.
+- **Never against a database.** A host is not drained while commits would stop without it.
 
 Each node starts its own components again, which takes nothing from the others. The leader does all
 else.
@@ -52,12 +53,14 @@ def advise(
     me: str,
     is_leader: bool,
     drained: Collection[str] = (),
+    needed: Container[str] = (),
     has_spare_voter: bool = False,
     tried: Container[tuple[RecoveryStep, str, str]] = (),
     wall: float,
 ) -> Advice | None:
-    """The step that node `me` should take now. `drained`: names of hosts. `tried`: steps that were
-    taken lately, each with the key and the node of its problem."""
+    """The step that node `me` should take now. `drained`: names of hosts. `needed`: those that a
+    database cannot do without. `tried`: steps that were taken lately, each with the key and the
+    node of its problem."""
     for problem in sorted(problems, key=lambda each: (each.since, each.node, each.key)):
         step = remedy(problem)
         is_new = 0 <= wall - problem.since < REMEDY_DELAY_S  # a clock may have been ahead
@@ -69,7 +72,7 @@ def advise(
         may = {
             "restart": problem.node == me,
             "hand-over": problem.node == me and is_leader and is_alone and has_spare_voter,
-            "drain": is_leader and is_alone,
+            "drain": is_leader and is_alone and problem.node not in needed,
         }
         if may[step] and (step, problem.key, problem.node) not in tried:
             return Advice(step, problem)

@@ -12,6 +12,7 @@ from muster_protocol.effects import Notify
 from muster_protocol.errors import RemoteError, UsageError
 from muster_protocol.health.remedies import Advice, RecoveryStep, advise, remedy
 from muster_protocol.programs.records import DECODERS, DRAINS, Drain, record_bytes
+from muster_protocol.scheduler.databases import why_databases_need
 from muster_protocol.scheduler.overview import HostView, OverviewRequest
 from muster_protocol.scheduler.stored import items
 from muster_protocol.store.commands import Delete, Done, Put
@@ -68,12 +69,13 @@ class Recovery:
         self._tried = {step: at for step, at in self._tried.items() if now - at < RETRY_INTERVAL_S}
         if not any(remedy(problem) for problem in problems):
             return
-        hosts = await self._hosts() if leadership is not None else {}
+        hosts, needed = await self._hosts() if leadership is not None else ({}, [])
         advice = advise(
             problems,
             me=node.name,
             is_leader=leadership is not None,
             drained=[name for name, host in hosts.items() if host.is_drained],
+            needed=needed,
             has_spare_voter=verdict.reachable > verdict.bar,
             tried=self._tried,
             wall=wall,
@@ -93,13 +95,15 @@ class Recovery:
         event = "health.step.taken" if is_allowed else "health.step.advised"
         self._notify(Notify(event, Severity.WARNING, fields))
 
-    async def _hosts(self) -> dict[str, HostView]:
-        """The hosts that run programs, by name."""
+    async def _hosts(self) -> tuple[dict[str, HostView], list[str]]:
+        """The hosts that run programs, by name, and those that a database cannot do without."""
         scheduler = self._node.scheduler()
         names = self._node.names()
         overview = await scheduler.overview(OverviewRequest()) if scheduler is not None else None
-        hosts = overview.hosts if overview is not None else ()
-        return {names.get(host.node, host.node): host for host in hosts}
+        if overview is None:
+            return {}, []
+        hosts = {names.get(host.node, host.node): host for host in overview.hosts}
+        return hosts, [name for name in hosts if why_databases_need(overview, names, name)]
 
     async def _carry_out(
         self, advice: Advice, leadership: Leadership | None, host: HostView | None
