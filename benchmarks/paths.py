@@ -11,9 +11,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import itertools
-import re
 import statistics
-import subprocess
 import tempfile
 import time
 from collections.abc import Iterator
@@ -24,8 +22,8 @@ import psutil
 
 from muster.entry_points import WORKER
 from muster.node.commands.local_cluster import LocalCluster, launch
-from routes import RESOLVE, running
 from support.turns import compiled_release, in_turn
+from support.web_load import request_rate, running
 from testkit.recording import add_record_option, recording
 from testkit.releases import environment
 from testkit.routed_sites import HTTPS_PORT, Sites
@@ -80,15 +78,8 @@ def frozen(sites: Sites) -> Iterator[None]:
 
 
 def rate(sites: Sites, seconds: int) -> float:
-    script = sites.cluster.directory / "script.lua"
-    script.write_text(RESOLVE.format(address=sites.cluster.host(1)))
     url = f"https://{NAMES[100]}:{HTTPS_PORT}{PATH}/orders"
-    argv = ["wrk", "-t1", "-c32", f"-d{seconds}s", "-s", str(script), url]
-    output = subprocess.run(argv, check=True, capture_output=True, text=True).stdout
-    found = re.search(r"Requests/sec: +([0-9.]+)", output)
-    if found is None or "Non-2xx" in output or "Socket errors" in output:
-        raise SystemExit(f"requests have failed:\n{output}")
-    return float(found[1])
+    return request_rate(url, address=sites.cluster.host(1), seconds=seconds)
 
 
 def main() -> None:

@@ -10,17 +10,16 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import os
 import re
 import statistics
 import subprocess
 import tempfile
 import time
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
 from muster.node.commands.local_cluster import LocalCluster, wait_for
+from support.web_load import request_rate, running
 from testkit.recording import Record, add_record_option, recording
 from testkit.routed_sites import HTTPS_PORT, TIMEOUT_S, Sites
 
@@ -56,10 +55,6 @@ https_port {port}
 }}
 """
 
-RESOLVE: Final = """
-function wrk.resolve(host, service) wrk.addrs = wrk.lookup("{address}", service) end
-"""
-
 
 def names_of(number: int) -> list[str]:
     return [f"www{each}.site{number}.test" for each in range(NAMES_EACH)]
@@ -68,19 +63,6 @@ def names_of(number: int) -> list[str]:
 def table(number: int, *more: str) -> str:
     routes = [f"{name}:{FIRST_PORT + number}" for name in (*names_of(number), *more)]
     return f'[site{number}]\ncommand = ["sleep", "9999"]\nroute = {routes}\n'
-
-
-@contextlib.contextmanager
-def running(directory: Path, *argv: str) -> Iterator[None]:
-    homes = dict.fromkeys(("XDG_CONFIG_HOME", "XDG_DATA_HOME"), str(directory))
-    with (
-        (directory / f"{argv[0]}.log").open("w") as log,
-        subprocess.Popen(argv, cwd=directory, env=os.environ | homes, stderr=log) as process,
-    ):
-        try:
-            yield
-        finally:
-            process.kill()
 
 
 def write_servers(directory: Path) -> None:
@@ -130,22 +112,16 @@ def measure_changes(sites: Sites, file: Path, rounds: int, record: Record) -> No
         print(f"{change}: median {statistics.median(samples):.2f} s, at most {max(samples):.2f} s")
 
 
-def rate(script: Path, host: int, load: str, seconds: int) -> float:
+def rate(host: int, load: str, seconds: int) -> float:
     """The site is in the middle of the Caddyfile, which Caddy searches from its beginning."""
     path, text = LOADS[load]
-    script.write_text(RESOLVE.format(address=f"{NETWORK}.{host}") + text)
     url = f"https://{names_of(PROGRAMS // 2)[0]}:{HTTPS_PORT}{path}"
-    argv = ["wrk", "-t1", "-c32", f"-d{seconds}s", "-s", str(script), url]
-    output = subprocess.run(argv, check=True, capture_output=True, text=True).stdout
-    found = re.search(r"Requests/sec: +([0-9.]+)", output)
-    if found is None or "Non-2xx" in output or "Socket errors" in output:
-        raise SystemExit(f"requests have failed:\n{output}")
-    return float(found[1])
+    return request_rate(url, address=f"{NETWORK}.{host}", seconds=seconds, script=text)
 
 
-def measure_throughput(script: Path, rounds: int, seconds: int, record: Record) -> None:
+def measure_throughput(rounds: int, seconds: int, record: Record) -> None:
     for load in LOADS:
-        pairs = [[rate(script, host, load, seconds) for host in (80, 81)] for _ in range(rounds)]
+        pairs = [[rate(host, load, seconds) for host in (80, 81)] for _ in range(rounds)]
         for pair in pairs:
             record.add(load, "muster", rate=pair[0])
             record.add(load, "Caddyfile", rate=pair[1])
@@ -181,7 +157,7 @@ def main() -> None:
         sites.muster("apply", file, "--yes")
         sites.ask(lambda client: not any(row.problem for row in client.admin.routes().routes))
         measure_changes(sites, file, args.rounds, record)
-        measure_throughput(directory / "script.lua", args.rounds, args.seconds, record)
+        measure_throughput(args.rounds, args.seconds, record)
 
 
 if __name__ == "__main__":
