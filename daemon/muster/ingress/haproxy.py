@@ -61,6 +61,8 @@ class Slots:
         """The slots that have a server."""
         self._servers: dict[tuple[int, Address], _Server] = {}
         self._source = ""
+        self._followed: object = None
+        """The input of the last `follow`, unless the same input could change something again."""
 
     def name_of(self, slot: str) -> str:
         """The name or path that leads to this slot; "" if none does."""
@@ -72,6 +74,11 @@ class Slots:
         if table.source and self._source not in ("", table.source):  # servers cannot change theirs
             raise LocalError(f"the address of this host has changed to {table.source}")
         self._source = table.source or self._source
+        if (table.routes, table.proxies, more) != self._followed:
+            yield from self._change(table, now, more)
+        yield from self._close_dead(table.nodes, now)
+
+    def _change(self, table: BackendsResult, now: float, more: Mapping[str, str]) -> Iterator[str]:
         rows = {row.prefix: row for row in table.routes if not row.redirect}
         for name in [name for name in self._slots if name not in rows]:
             self._free.append((self._slots.pop(name), now))
@@ -88,7 +95,8 @@ class Slots:
         lists = tuple(dict.fromkeys(each for row in table.routes for each in row.allowed))
         entries = dict(self._routes(table.routes))
         yield from self._map.switch_to({**entries, **network_entries(lists, table.proxies), **more})
-        yield from self._close_dead(table.nodes, now)
+        have_all_slots = len(self._slots) == len(rows)
+        self._followed = (table.routes, table.proxies, more) if have_all_slots else None
 
     def _routes(self, rows: Sequence[RouteRow]) -> Iterator[tuple[str, str]]:
         names = {row.name for row in rows}
@@ -104,6 +112,7 @@ class Slots:
 
     def hold(self, now: float) -> Iterator[str]:
         """Let all new requests wait."""
+        self._followed = None
         return self._use_only({}, now)
 
     def _use_only(self, wanted: dict[tuple[int, Address], BackendRow], now: float) -> Iterator[str]:

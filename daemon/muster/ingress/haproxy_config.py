@@ -109,7 +109,6 @@ frontend traffic from common
     stick-table type string len 36 size 100k expire 10m store http_req_cnt
     http-request wait-for-body time 5m if {{ req.hdr_val(content-length) 1:{body_bytes} }}
     http-request set-var(txn.bank) str(bank),{find}
-{challenge}
     http-request set-var(txn.host) req.fhdr(host),field(1,:),rtrim(.),lower
     http-request set-var(req.path) path
     http-request set-var(req.key) var(txn.host),concat(,req.path,/)
@@ -120,22 +119,57 @@ frontend traffic from common
     acl is_read method GET HEAD OPTIONS
     acl has_body req.hdr(content-length) -m found
     acl has_body req.hdr(transfer-encoding) -m found
+    acl is_rooted url -m beg /
+    acl has_odd path_reg '[^A-Za-z0-9_/.-]|/[/.]|\\.(/|$)'
+    acl has_rare req.hdr_names -i -m reg '_|(real|client|ing).ip|original|rewrite|(^|,)forwarded'
+{shortcut}
+{challenge}
     http-request return status 404 {plain} "There is no such site.\\n" unless is_routed
 {client}
 {guards}
     acl is_redirect var(txn.slot) -m beg https://
     http-request redirect code 308 location %[var(txn.slot)]%[pathq] if is_redirect
     http-request return status 503 {plain} "This site is stopped.\\n" if is_stopped
-    http-request track-sc0 req.fhdr({request_id})
-    http-request return status 502 if {{ sc_http_req_cnt(0) gt 2 }}
-    http-request del-header {request_id}
+{forward}
     acl drains var(txn.bank),concat(drains),{find} -m found
     http-after-response set-header {close} 1 if drains !{{ status 101 }}
-    # In a tunnel for h2c, the client could write any header and any path.
-    http-request del-header upgrade if {{ req.hdr(upgrade) -i h2c }}
     use_backend reads%[var(txn.slot)] if is_read !has_body {{ sc_http_req_cnt(0) eq 1 }}
     use_backend writes%[var(txn.slot)]
 """
+
+FORWARD: Final = """
+    http-request set-header x-forwarded-for %[var(req.client)] if {when}
+    http-request set-header x-forwarded-host %[req.fhdr(host)] if {when}
+    http-request set-header x-forwarded-proto https if {when}
+    http-request set-header x-real-ip %[var(req.client)] if {when}
+    http-request track-sc0 req.fhdr({request_id}) if {when}
+    http-request return status 502 if {when} {{ sc_http_req_cnt(0) gt 2 }}
+    http-request del-header {request_id} if {when}
+    # In a tunnel for h2c, the client could write any header and any path.
+    http-request del-header upgrade if {when} {{ req.hdr(upgrade) -i h2c }}
+"""
+"""The last rules for a request that may pass."""
+
+SHORTCUT: Final = """
+    http-request set-var(req.client) "{address}"
+    http-request set-var(req.hex) var(req.client),hex
+    http-request set-var(req.bits) var(req.hex),length,concat(:,req.hex)
+    http-request set-var(req.lower) var(req.key),lower
+    http-request set-var(req.list) var(txn.bank),concat(guard:,req.lower),{find}
+    acl has_slot var(txn.slot) -m beg 0 1 2 3 4 5 6 7 8 9
+    acl has_peer var(req.bits) -m found
+    acl is_relayed var(txn.bank),concat(peer:,req.bits),{find} -m found
+    acl may_pass var(req.list,none) -m str none
+    acl may_pass var(txn.bank),concat(admit:,req.list,:),concat(,req.bits),{find} -m found
+    http-request set-var(req.ordinary) bool(1) if \
+        has_slot has_peer !is_relayed is_rooted !has_odd !has_rare may_pass
+    acl ordinary var(req.ordinary) -m found
+    http-request del-header x-forwarded- -m beg if ordinary
+{forward}
+    http-request allow if ordinary
+"""
+"""An ordinary request comes straight from an admitted visitor, with a plain path and usual headers.
+It skips the other rules, which would change nothing. All other requests pass through those."""
 
 CHALLENGE: Final = """
     http-request set-var(txn.key) var(txn.bank),concat(thumbprint),{find} if {{ path_beg {path} }}
@@ -155,7 +189,6 @@ CLIENT: Final = """
     # Applications believe these headers.
     acl is_direct var(req.hops) -m int 1
     # One search spares most requests several in each header.
-    acl has_rare req.hdr_names -i -m reg '_|(real|client|ing).ip|original|rewrite|(^|,)forwarded'
     http-request set-var(req.rare) bool(1) if has_rare
     acl rare var(req.rare) -m found
     acl trusts var(txn.bank),concat(trusts),{find} -m found
@@ -163,10 +196,6 @@ CLIENT: Final = """
     http-request del-header ^(true|fastly|x).client.ip -m reg if rare is_direct trusts
     http-request del-header ^cf.connecting.ip -m reg if rare is_direct trusts
     http-request del-header ^(forwarded$|x(_forwarded.|-forwarded_|.real.ip)) -m reg if rare
-    http-request set-header x-forwarded-for %[var(req.client)]
-    http-request set-header x-forwarded-host %[req.fhdr(host)]
-    http-request set-header x-forwarded-proto https
-    http-request set-header x-real-ip %[var(req.client)]
 """
 
 HOP_ADDRESS: Final = "req.fhdr(x-forwarded-for),word(-{},', '),word(1,'[]'),ipmask(32,128)"
@@ -188,7 +217,7 @@ HOP: Final = """
 GUARDS: Final = r"""
     http-request set-var(req.plain) path,url_dec,lower
     # Most paths have only plain segments, and need none of the searches below.
-    http-request set-var(req.odd) bool(1) if {{ path_reg '[^A-Za-z0-9_/.-]|/[/.]|\.(/|$)' }}
+    http-request set-var(req.odd) bool(1) if has_odd
     acl odd var(req.odd) -m found
     # Backends that ignore case read these four letters as i, k and s.
     acl folds var(req.plain) -m reg '\xc4[\xb0\xb1]|\xe2\x84\xaa|\xc5\xbf'
@@ -197,7 +226,6 @@ GUARDS: Final = r"""
     http-request set-var(req.plain) 'var(req.plain),regsub(\xc5\xbf,s,g)' if odd folds
     http-request set-var(req.at) var(txn.host),concat(,req.plain,/)
     acl is_decoded var(req.plain) -m beg /
-    acl is_rooted url -m beg /
     # This path could lead to a parent directory, perhaps after a second decoding.
     acl climbs var(req.plain) -m reg '[/\\] *\.\.([^a-z0-9]|$)'
     acl hides var(req.plain) -m reg '%(2[5ef]|5c|u|%|.%)|[\x01-\x1f\xc0\xc1]|[\xe0\xf0]\x80'
@@ -245,6 +273,7 @@ def configuration(
         HOP.format(find=FIND, back=back, address=HOP_ADDRESS.format(back))
         for back in range(1, PROXIES_MAX + 2)
     )
+    early = FORWARD.format(request_id=REQUEST_ID, when="ordinary")
     head = CONFIG.format(
         connections=connections,
         api=API_SOCKET,
@@ -254,7 +283,8 @@ def configuration(
         guards=GUARDS.format(find=FIND, plain=PLAIN, refusal=REFUSAL),
         close=CLOSE_HEADER,
         challenge=CHALLENGE.format(find=FIND, path=CHALLENGE_PATH),
-        request_id=REQUEST_ID,
+        shortcut=SHORTCUT.format(find=FIND, address=HOP_ADDRESS.format(1), forward=early),
+        forward=FORWARD.format(request_id=REQUEST_ID, when="TRUE"),
         ask=ask_descriptor,
         log=log_descriptor,
         log_format=LOG_FORMAT,
