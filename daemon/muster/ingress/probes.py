@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from muster.base.world import Clock
 from muster.ingress.accounts import prepare_accounts
-from muster.ingress.storage import AUTHORITY, repair_name
+from muster.ingress.storage import AUTHORITY, repair_name, written_ns
 from muster_protocol.backoff import ExponentialBackoff
 from muster_protocol.errors import LocalError
 from muster_protocol.programs.ingress import IngressReport, NameReport, Settings
@@ -139,7 +139,7 @@ class Probes:
         for issuer in self._storage.glob("certificates/*"):
             for name in names:
                 with contextlib.suppress(OSError):  # this CA has not signed for it
-                    written = (issuer / f"{name}/{name}.crt").stat().st_mtime_ns
+                    written = written_ns(self._storage, issuer.name, name)
                     times[name] = max(written, times.get(name, 0))
         return times
 

@@ -70,12 +70,13 @@ class Publisher:
         self._read = {}
         for name in names:
             authority = caddy.authority_for(name, self._instance.settings)
-            folder = self._instance.storage / storage.CERTIFICATES / authority / name
             with contextlib.suppress(FileNotFoundError):  # it has none yet
-                written = (folder / f"{name}.crt").stat().st_mtime_ns
+                written = storage.written_ns(self._instance.storage, authority, name)
                 if name in before and before[name][0] == written:
                     self._read[name] = before[name]
-                elif (certificate := storage.read_certificate(folder)) is not None:
+                    continue
+                folder = self._instance.storage / storage.CERTIFICATES / authority / name
+                if (certificate := storage.read_certificate(folder)) is not None:
                     self._read[name] = written, certificate
         return {name: certificate for name, (_, certificate) in self._read.items()}
 

@@ -7,6 +7,7 @@ one. It replaces a missing file, but never a damaged one. So such files are rena
 from __future__ import annotations
 
 import json
+import os
 import shutil
 import sys
 from collections.abc import Iterable
@@ -95,3 +96,9 @@ def _set_aside(files: Iterable[Path]) -> None:
         if path.suffix != ".damaged":
             path.rename(f"{path}.damaged")
             sys.stderr.write(f"muster-ingress: {path} cannot be used, and will be replaced\n")
+
+
+def written_ns(storage: Path, authority: str, name: str) -> int:
+    """When Caddy last wrote this certificate. All are polled each second, and building a `Path`
+    takes longer than the system call. Errors: OSError."""
+    return os.stat(f"{storage}/{CERTIFICATES}/{authority}/{name}/{name}.crt").st_mtime_ns  # noqa: PTH116 (see above)
