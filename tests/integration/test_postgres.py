@@ -92,7 +92,7 @@ def test_a_database_serves_stops_in_order_and_returns_from_a_backup(
         data.mkdir(mode=0o700)
         subprocess.run(["tar", "--no-same-owner", "-xf", saved, "-C", data], check=True)
     muster("start db")
-    wait_for(lambda: "behind last known" in muster("logs db"), 120, "old data are not refused")
+    wait_for(lambda: muster("logs db").count("an old copy") >= 3, 120, "old data are not refused")
     assert "has no primary" in muster("postgres status", code=1)
 
     muster("rm db")

@@ -41,7 +41,7 @@ WAVES: Final = (
     (
         ("daemons", "clients", "restart", "watchdog", "replace", "backup"),
         ("faults",),
-        ("removal", "recovery", "lost-wal", "death"),
+        ("removal", "recovery", "old-copy", "lost-wal", "death"),
     ),
     (("drain", "pgbench"),),
 )
@@ -99,6 +99,7 @@ def parts_of(
         "watchdog": lambda: operations.frozen_patroni(cluster),
         "removal": lambda: operations.removal(cluster),
         "recovery": lambda: operations.raft_recovery(cluster),
+        "old-copy": lambda: operations.old_copy(cluster),
         "lost-wal": lambda: operations.lost_wal(cluster),
         "replace": lambda: operations.replacement(cluster),
         "backup": lambda: operations.backup(cluster, size.backup_mb),

@@ -18,7 +18,7 @@ from acceptance.postgres.cluster import (
     Cluster,
     signal_all,
 )
-from acceptance.postgres.faults import PATRONI
+from acceptance.postgres.faults import PATRONI, power_cut_of_all
 from acceptance.postgres.ledger import ERRORS
 from acceptance.site.declarations import BASE, MOUNTS
 from acceptance.site.hosts import Host
@@ -155,6 +155,26 @@ def raft_recovery(cluster: Cluster) -> None:
     survivor.run("systemctl start muster-worker && muster resume --yes")
     _expect_no_primary(cluster, survivor, 25)
     each(cluster.hosts, lambda host: host.run("systemctl start muster-worker"))
+    cluster.recovered()
+
+
+def old_copy(cluster: Cluster) -> None:
+    """The primary's host returns alone, with a snapshot of its data from the same timeline."""
+    primary, *others = cluster.recovered()
+    data = f"{DIRECTORY}/data"
+    with primary.frozen():
+        subprocess.run(["cp", "-a", primary.path(data), primary.path(f"{data}.old")], check=True)
+    cluster.await_commit()
+    stamp = f"cat {data}/muster-stamp"
+    for _ in range(2):  # the second one shows that the store has the first
+        seen = primary.run(stamp)
+        cluster.until(lambda x=seen: primary.run(stamp) != x, "its data get no stamp")
+    each(cluster.hosts, lambda host: host.run("systemctl disable muster-worker && sync -f /srv"))
+    power_cut_of_all(cluster, primary, 0)
+    each(cluster.hosts, lambda host: host.run("systemctl enable muster-worker && sync -f /srv"))
+    primary.run(f"rm -r {data} && mv {data}.old {data} && systemctl start muster-worker")
+    _expect_no_primary(cluster, primary, 25)
+    each(others, lambda host: host.run("systemctl start muster-worker"))
     cluster.recovered()
 
 

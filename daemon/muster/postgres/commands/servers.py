@@ -53,7 +53,7 @@ def until(context: Context, name: str, is_done: Callable[[DatabaseRow], object])
         if waiting.now() - began > (CLONE_TIMEOUT_S if is_cloning else STALL_TIMEOUT_S):
             reason = next(iter(row.problems), f"the database {name} is not ready")
             raise waiting.NotDone(reason, f"muster postgres status {name}")
-        time.sleep(POLL_INTERVAL_S)
+        time.sleep(POLL_INTERVAL_S)  # the list of databases has no watch
     return row
 
 
@@ -95,7 +95,7 @@ def run_beside(
 
     def send_heartbeats() -> None:
         while session.send(e.Ack()):
-            time.sleep(e.HEARTBEAT_INTERVAL_S)
+            time.sleep(e.HEARTBEAT_INTERVAL_S)  # the worker ends a silent session
 
     def receive(chunk: e.Data) -> None:
         (messages.extend if chunk.is_stderr or write is None else write)(chunk.data)

@@ -44,7 +44,8 @@ PATRONI_CONFIG: Final = {
         "parameters": {
             "wal_sender_timeout": "5s",
             "wal_receiver_timeout": "5s",
-            "wal_retrieve_retry_interval": "1s",
+            # Commits wait for the first standby, which fails until a new primary has its slot.
+            "wal_retrieve_retry_interval": "500ms",
             "wal_keep_size": "1GB",
             "max_slot_wal_keep_size": "8GB",
             # The sessions of a dead host would keep their locks and connections for two hours.

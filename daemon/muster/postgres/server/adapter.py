@@ -20,7 +20,7 @@ from http.server import BaseHTTPRequestHandler
 from typing import Any, Final
 from urllib.parse import parse_qsl, unquote, urlsplit
 
-from muster.postgres.server.keys import Keys
+from muster.postgres.server.keys import Keys, Unmet
 from muster_protocol.control.postgres import PatroniValue
 from muster_protocol.errors import MusterError
 
@@ -40,7 +40,7 @@ class Code(enum.Enum):
     """After most other errors, Patroni steps down without trying its failsafe mode."""
 
 
-class _Refusal(Exception):
+class _Refusal(Unmet):
     def __init__(self, code: Code, reason: str = "") -> None:
         super().__init__(reason or code.name.lower())
         self.code = code
@@ -79,17 +79,22 @@ class Adapter(socketserver.ThreadingTCPServer):
     def write(
         self, key: str, value: PatroniValue | None, asked: Mapping[str, str]
     ) -> tuple[dict[str, Any], int]:
-        revision, present = self.keys.read().keys.get(key, (0, None))
+        _, before = self.keys.newest.keys.get(key, (0, None))
         index = int(asked.get("prevIndex", 0))
-        if present is None:
-            if value is None or index or "prevValue" in asked or asked.get("prevExist") == "true":
-                raise _Refusal(Code.MISSING)
-        elif asked.get("prevExist") == "false":
-            raise _Refusal(Code.EXISTS)
-        elif index not in (0, revision) or asked.get("prevValue", present.value) != present.value:
-            raise _Refusal(Code.DIFFERS)
-        revision = self.keys.write(key, value, expected=revision)
-        if value != present and key in ("leader", "sync", "history"):
+        previous = asked.get("prevValue")
+        exists = asked.get("prevExist")
+
+        def require(revision: int, present: PatroniValue | None) -> None:
+            if present is None:
+                if value is None or index or previous is not None or exists == "true":
+                    raise _Refusal(Code.MISSING)
+            elif exists == "false":
+                raise _Refusal(Code.EXISTS)
+            elif index not in (0, revision) or previous not in (None, present.value):
+                raise _Refusal(Code.DIFFERS)
+
+        revision = self.keys.update(key, value, require)
+        if value != before and key in ("leader", "sync", "history"):
             self.has_news.set()
         return self._node(key, revision, value or PatroniValue("")), revision
 

@@ -8,10 +8,11 @@ compare-and-swap, because one that timed out may still arrive.
 from __future__ import annotations
 
 import contextlib
+import json
 import threading
 import time
-from collections.abc import Mapping
-from typing import Final
+from collections.abc import Callable, Mapping
+from typing import Any, Final
 
 from muster.client.blocking import Client
 from muster.client.errors import Conflict
@@ -29,6 +30,26 @@ RETRY_INTERVAL_S: Final = 0.25
 STEP_MAX_S: Final = 8.0
 """A longer gap between two listings is an outage, in which nobody could renew a key. A watch and an
 election fit into this, so the death of the store's leader does not delay a failover."""
+
+
+Precondition = Callable[[int, PatroniValue | None], None]
+"""Gets a key's revision and value, and raises `Unmet` if the write must not happen."""
+
+
+class Unmet(Exception):
+    """A key is not as its writer expects."""
+
+
+def content(listing: PatroniKeysResult, key: str) -> Any:
+    """The JSON of one of Patroni's keys; empty if it is missing."""
+    return json.loads(listing.keys[key][1].value or "{}") if key in listing.keys else {}
+
+
+def promotable(listing: PatroniKeysResult) -> list[str]:
+    """The hosts that have each confirmed commit, in lowercase."""
+    sync = content(listing, "sync")
+    names = ",".join(sync.get(each) or "" for each in ("leader", "sync_standby"))
+    return [each for each in names.lower().split(",") if each]
 
 
 class Lifetimes:
@@ -53,7 +74,8 @@ class Lifetimes:
 class Keys:
     """The keys of one generation. Threads may share it. Errors: MusterError."""
 
-    def __init__(self, client: Client, name: str, generation: str) -> None:
+    def __init__(self, client: Client, name: str, generation: str, *, node: str) -> None:
+        self._node = node
         self.newest = PatroniKeysResult(revision=0, keys={})
         self._client = client
         self._scope = {"name": name, "generation": generation}
@@ -75,12 +97,35 @@ class Keys:
         written = self._client.call("patroni.write", timeout_s=REQUEST_TIMEOUT_S, **fields)
         return int(written.revision)
 
+    def update(
+        self, key: str, value: PatroniValue | None, require: Precondition | None = None
+    ) -> int:
+        """Write a key, and return its new revision. The newest listing is nearly always current, so
+        the keys are read only if it does not fit. Errors: also Unmet."""
+
+        def attempt(listing: PatroniKeysResult) -> int:
+            revision, present = listing.keys.get(key, (0, None))
+            if require is not None:
+                require(revision, present)
+            return self.write(key, value, expected=revision)
+
+        with contextlib.suppress(Unmet, Conflict):
+            return attempt(self.newest)
+        return attempt(self.read())
+
     def wait_for_change(self, key: str, since: int, timeout_s: float) -> bool:
-        """Whether a key was written at the revision `since` or later, or is gone."""
+        """Whether the leader key was written at the revision `since` or later, or is gone.
+
+        A server that cannot be promoted waits for the next leader. If its Patroni found none, it
+        would sleep for a whole loop, while the new primary's commits wait for this very standby.
+        """
 
         def has_changed() -> bool:
-            entry = self.newest.keys.get(key)
-            return self.newest.revision >= since and (entry is None or entry[0] >= since)
+            listing = self.newest
+            if (entry := listing.keys.get(key)) is not None:
+                return entry[0] >= since
+            hosts = promotable(listing)
+            return listing.revision >= since and (not hosts or self._node.lower() in hosts)
 
         with self._listed:
             return self._listed.wait_for(has_changed, timeout_s)

@@ -11,6 +11,7 @@ import ssl
 import time
 from typing import Any, Final
 
+from muster.postgres.server.keys import content, promotable
 from muster.postgres.server.patroni import Patroni, open_segment
 from muster.postgres.server.place import PSQL, Place, log, run_tool
 from muster_protocol.control.postgres import PatroniKeysResult, ServerOrdersResult
@@ -87,7 +88,7 @@ class Observer:
         if (
             primary not in orders.hosts
             or place.node in (primary, *reports[primary].standbys)
-            or place.node.lower() in _promotable(self._patroni.keys.newest)
+            or place.node.lower() in promotable(self._patroni.keys.newest)
             or reports[primary].is_paused
             or position != self._position
             or self._patroni.is_copying
@@ -111,28 +112,18 @@ class Observer:
         log(self._request("POST", "/reinitialize", '{"force": true}').decode())
 
 
-def _content(listing: PatroniKeysResult, key: str) -> Any:
-    return json.loads(listing.keys[key][1].value or "{}") if key in listing.keys else {}
-
-
-def _promotable(listing: PatroniKeysResult) -> list[str]:
-    """The hosts that have each confirmed commit, in lowercase."""
-    sync = _content(listing, "sync")
-    return ",".join(sync.get(each) or "" for each in ("leader", "sync_standby")).lower().split(",")
-
-
 def report_of(status: dict[str, Any], listing: PatroniKeysResult, generation: str) -> Report:
     """`status`: Patroni's reply. A standby counts as synchronous once Patroni would promote it."""
 
     def state_of(row: dict[str, Any]) -> Standby:
         host = row["application_name"]
-        if row["sync_state"] in ("sync", "quorum") and host.lower() in _promotable(listing):
+        if row["sync_state"] in ("sync", "quorum") and host.lower() in promotable(listing):
             return "synchronous"
-        position = _content(listing, f"members/{host}").get("xlog_location", 0)
+        position = content(listing, f"members/{host}").get("xlog_location", 0)
         lag_bytes = status["xlog"]["location"] - position
         return "streaming" if row["state"] == "streaming" and lag_bytes < BEHIND_BYTES else "behind"
 
-    is_paused = bool(_content(listing, CONFIG_KEY).get("pause"))
+    is_paused = bool(content(listing, CONFIG_KEY).get("pause"))
     if status["state"] != "running" or "xlog" not in status:
         return Report(
             role="starting", generation=generation, is_paused=is_paused, note=status["state"]

@@ -79,7 +79,7 @@ class Patroni:
                 self._adapter.heard_at = None
             if (code := self._process.poll()) is not None:
                 log(f"Patroni has ended with {code}, and starts again")
-                time.sleep(RESTART_DELAY_S)
+                time.sleep(RESTART_DELAY_S)  # one that fails at once must not take a whole core
                 self._adapter.is_restarting = self._adapter.heard_at is not None
                 self._process = self._start()
         self._timer.set(None)

@@ -27,6 +27,7 @@ from muster.postgres.server.keys import REQUEST_TIMEOUT_S, Keys
 from muster.postgres.server.observer import REPLY_TIMEOUT_S, Observer
 from muster.postgres.server.patroni import Patroni, runs_as_primary, signal_postmaster
 from muster.postgres.server.place import PSQL, Place, log, run_tool, try_lock
+from muster.postgres.server.stamps import Stamps
 from muster_protocol.control.postgres import ServerOrdersResult, ServerSecretsResult
 from muster_protocol.errors import LocalError, MusterError
 from muster_protocol.programs.postgres.declaration import PRIMARY_LOCK
@@ -43,6 +44,8 @@ NETWORKS_INTERVAL_S: Final = 0.2
 
 PROBE_INTERVAL_S: Final = 5.0
 """A failure is checked again before it raises an alert."""
+
+OLD_COPY: Final = "its data are an old copy, so it waits for another primary"
 
 SET_PASSWORDS: Final = """
 SET synchronous_commit = local;
@@ -68,6 +71,8 @@ class Supervisor:
         self._has_news = threading.Event()
         self._is_stopping = False
         self._running: tuple[Patroni, Observer] | None = None
+        self._stamps: Stamps | None = None
+        """While Patroni runs."""
         self._started_with = "", ""
         """The generation and the host's address."""
         self._report: Report | None = None
@@ -108,7 +113,7 @@ class Supervisor:
                     file.write(config.hba_text(*clients).encode())
                 signal_postmaster(self._place, signal.SIGHUP)
                 written = clients
-            time.sleep(NETWORKS_INTERVAL_S)
+            time.sleep(NETWORKS_INTERVAL_S)  # podman does not announce a new network
         self._has_news.set()
         following.join()
 
@@ -118,7 +123,7 @@ class Supervisor:
     def _probe(self) -> None:
         """This has its own thread, because a dead host would delay the report of a promotion."""
         while True:
-            time.sleep(PROBE_INTERVAL_S)
+            time.sleep(PROBE_INTERVAL_S)  # only an attempt reveals a changed firewall
             running, orders = self._running, self._orders
             self._closed_ports = running[1].closed_ports(orders) if running and orders else {}
 
@@ -138,7 +143,16 @@ class Supervisor:
             self._has_news.clear()
             if has_news or self._report != before:
                 changed_at = time.monotonic()
+        self._shut_down()
+
+    def _shut_down(self) -> None:
+        stamps = self._stamps if self._report and self._report.is_serving else None
         self._stop_patroni()
+        if stamps is not None and self._place.generation():
+            try:
+                stamps.advance()
+            except (MusterError, OSError) as error:
+                log(f"the last stamp of its data is not stored: {error}")
 
     def _step(self) -> None:
         place = self._place
@@ -164,25 +178,28 @@ class Supervisor:
         self._hosts = tuple(sorted(orders.hosts.values()))
         database = orders.database
         if self._running and self._started_with == (database.generation, orders.hosts[place.node]):
-            self._repair(self._running[1], orders)
+            is_repairing = self._repair(self._running[1], orders)
             if report.role == "primary":
                 self._set_passwords()
+            if self._stamps and report.is_serving and not is_repairing:
+                self._stamps.advance_if_due(time.monotonic())
         elif self._running:
             log("Patroni stops, because of a restore, a recovery or a new address of this host")
             self._stop_patroni()
         elif database.generation:
-            self._report = None
+            if report.generation != database.generation:
+                self._report = None
             copies.enter_generation(place, database)
             if not database.source:  # the store knows that the founder has its data
                 self._start_patroni(orders)
 
-    def _repair(self, observer: Observer, orders: ServerOrdersResult) -> None:
+    def _repair(self, observer: Observer, orders: ServerOrdersResult) -> bool:
         """Clone a standby again that cannot catch up. Unless two other servers have each commit,
-        its data are kept, but only once, or they would fill the disk."""
+        its data are kept, but only once, or they would fill the disk. False if it is not stuck."""
         standbys = standbys_of(orders.database.reports)
         self._may_set_aside |= self._place.node in standbys
         if not observer.is_stuck(orders, now=time.monotonic()):
-            return
+            return False
         log("this standby cannot catch up, so it needs a new clone")
         if "synchronous" in standbys.values():
             observer.reinitialize()
@@ -190,16 +207,23 @@ class Supervisor:
             self._may_set_aside = False
             self._stop_patroni()
             copies.set_aside(self._place)
+        return True
 
     def _start_patroni(self, orders: ServerOrdersResult) -> None:
         place = self._place
         generation = orders.database.generation
         host = orders.hosts[place.node]
+        keys = Keys(self._client, place.name, generation, node=place.node)
+        stamps = Stamps(place, keys)
+        if not stamps.may_start():
+            self._report = replace(self._report or _at_rest(place), note=OLD_COPY)
+            raise LocalError(OLD_COPY)
         secrets: ServerSecretsResult = self._client.call("patroni.secrets", name=place.name)
-        adapter = Adapter(Keys(self._client, place.name, generation), place.name, self._has_news)
+        adapter = Adapter(keys, place.name, self._has_news)
         config.write_config(place, host, adapter, secrets)
         patroni = Patroni(place, adapter, self._timer)
         self._running = patroni, Observer(place, patroni, host, secrets.passwords["patroni-api"])
+        self._stamps = stamps
         self._started_with = generation, host
         self._passwords = secrets.passwords
 
@@ -214,7 +238,7 @@ class Supervisor:
         fcntl.flock(self._primary_lock, fcntl.LOCK_UN)
         if self._running is not None:
             self._running[0].stop()
-        self._running = self._report = None
+        self._running = self._stamps = self._report = None
 
 
 def _at_rest(place: Place) -> Report:

@@ -12,11 +12,13 @@ from types import SimpleNamespace
 
 import pytest
 
+from muster.client.errors import Conflict
 from muster.postgres.server.adapter import Adapter
 from muster.postgres.server.copies import enter_generation
 from muster.postgres.server.host_check import why_not_directory
-from muster.postgres.server.keys import STEP_MAX_S, Keys, Lifetimes
+from muster.postgres.server.keys import STEP_MAX_S, Keys, Lifetimes, Unmet
 from muster.postgres.server.place import Place
+from muster.postgres.server.stamps import STAMP_FILE, Stamps
 from muster_protocol.control.postgres import PatroniKeysResult, PatroniValue
 from muster_protocol.errors import Refused
 from muster_protocol.programs.postgres.declaration import MARKER
@@ -66,7 +68,9 @@ def test_the_adapter_turns_conditions_into_a_compare_and_swap(line, code, writes
         written.extend([expected] if method == "patroni.write" else [])
         return PatroniKeysResult(revision=9, keys={"leader": (7, PatroniValue("a", 20))})
 
-    with Adapter(Keys(SimpleNamespace(call=call), "db", "g"), "db", threading.Event()) as adapter:
+    keys = Keys(SimpleNamespace(call=call), "db", "g", node="n1")
+    keys.read()
+    with Adapter(keys, "db", threading.Event()) as adapter:
         password = "" if "anonymous" in line else adapter.password
         login = {"Authorization": b"Basic " + base64.b64encode(f"patroni:{password}".encode())}
         verb, path = line.split()
@@ -113,3 +117,85 @@ def test_wal_that_waits_for_its_archive_is_late_after_minutes(place: Place) -> N
     ready.touch()
     assert not place.is_archive_late(wall=ready.stat().st_mtime + 60)
     assert place.is_archive_late(wall=ready.stat().st_mtime + 600)
+
+
+class Store:
+    """Answers the requests of `Keys`."""
+
+    def __init__(self, **values: str) -> None:
+        self.revision = 1
+        self.keys = {key: (1, PatroniValue(value)) for key, value in values.items()}
+        self.reads = 0
+        self.is_writable = True
+
+    def call(self, method: str, key: str = "", value=None, expected: int = 0, **_: object):
+        if method == "patroni.keys":
+            self.reads += 1
+        elif not self.is_writable:
+            raise Refused("not-quorate", "no quorum")
+        elif self.keys.get(key, (0,))[0] != expected:
+            raise Conflict("conflict", "it was changed")
+        else:
+            self.revision += 1
+            self.keys[key] = self.revision, value
+        return PatroniKeysResult(revision=self.revision, keys=dict(self.keys))
+
+    def keys_of(self, node: str) -> Keys:
+        keys = Keys(self, "db", "g", node=node)
+        keys.read()
+        return keys
+
+
+def sync(leader: str, standby: str) -> str:
+    return json.dumps({"leader": leader, "sync_standby": standby})
+
+
+def test_a_write_reads_the_keys_only_if_its_listing_is_old() -> None:
+    store = Store(leader="n1")
+    other = store.keys_of("n2")
+    with Adapter(store.keys_of("n1"), "db", threading.Event()) as adapter:
+        other.update("leader", PatroniValue("n2"))
+        assert store.reads == 2
+        with pytest.raises(Unmet, match="differs"):
+            adapter.write("leader", PatroniValue("n1"), {"prevValue": "n1"})
+        other.update("leader", PatroniValue("n3"))
+        adapter.write("leader", PatroniValue("n1"), {"prevValue": "n3"})
+    assert store.keys["leader"][1].value == "n1"
+
+
+def test_a_standby_that_cannot_be_promoted_wakes_only_for_the_next_leader() -> None:
+    store = Store(sync=sync("n1", "N2"))
+    assert store.keys_of("N2").wait_for_change("leader", 1, 0)
+    assert not store.keys_of("n3").wait_for_change("leader", 1, 0)
+    store.keys_of("N2").update("leader", PatroniValue("N2"))
+    assert store.keys_of("n3").wait_for_change("leader", 1, 0)
+    assert Store().keys_of("n3").wait_for_change("leader", 1, 0), "without synchronous mode"
+
+
+@pytest.mark.parametrize("stamp", ["n1 1", "n2 9", "\0"])
+@pytest.mark.parametrize(
+    ("values", "may_start"),
+    [
+        ({"leader": "n1"}, False),
+        ({"sync": sync("n1", "n2")}, False),
+        ({"leader": "n2", "sync": sync("n2", "n1")}, False),
+        ({"leader": "n2", "sync": sync("n2", "n3")}, True),
+    ],
+)
+def test_an_old_copy_starts_only_if_it_cannot_be_promoted(place, stamp, values, may_start) -> None:
+    stamps = Stamps(place, Store(**values).keys_of("n1"))
+    for now in (0, 60):
+        stamps.advance_if_due(now)
+    assert stamps.may_start()
+    (place.data / STAMP_FILE).write_text(stamp)
+    assert stamps.may_start() == may_start
+
+
+def test_a_stamp_that_misses_the_store_leaves_the_data_current(place: Place) -> None:
+    store = Store(leader="n1")
+    stamps = Stamps(place, store.keys_of("n1"))
+    stamps.advance()
+    store.is_writable = False
+    with pytest.raises(Refused):
+        stamps.advance()
+    assert stamps.may_start()

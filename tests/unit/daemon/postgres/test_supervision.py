@@ -158,7 +158,7 @@ def test_no_primary_outlives_its_patroni(fault: str, place: Place, postmaster, m
     monkeypatch.setenv("PATH", str(place.runtime), prepend=os.pathsep)
     monkeypatch.setattr(patroni, "MARGIN_S", patroni.DEFAULT_TTL_S - 1.5)
     client = Mock(call=Mock(side_effect=Refused("not-quorate", "no quorum")))
-    adapter = Adapter(Keys(client, "db", "g"), "db", threading.Event())
+    adapter = Adapter(Keys(client, "db", "g", node="n1"), "db", threading.Event())
     login = {"Authorization": b"Basic " + base64.b64encode(f"patroni:{adapter.password}".encode())}
     running = patroni.Patroni(place, adapter, Mock())
     stopping = threading.Thread(target=running.stop)
