@@ -1,8 +1,8 @@
 """PostgreSQL loses no commit: `make acceptance NAME=postgres`, as root.
 
 Each cluster has three booted hosts, and clients outside that write to all servers. Every part runs
-with Debian's Patroni, and with the newest one from PyPI. The clusters run side by side, except for
-those that compare short times with Patroni on etcd, which come afterwards.
+with Debian's Patroni, and with the newest one from PyPI. The clusters run side by side, in three
+waves. The last one compares times with Patroni on etcd.
 """
 
 from __future__ import annotations
@@ -39,13 +39,14 @@ PATRONIS: Final = ("debian", "newest")
 
 WAVES: Final = (
     (
-        ("daemons", "clients", "restart", "watchdog", "replace", "backup"),
+        ("daemons", "clients", "restart", "watchdog", "removal", "recovery", "lost-wal"),
         ("faults",),
-        ("removal", "recovery", "old-copy", "lost-wal", "death"),
     ),
-    (("drain", "pgbench"),),
+    (("old-copy", "replace", "backup"),),
+    (("drain", "death", "pgbench"),),
 )
-"""The parts that share a cluster, and the clusters that run at once."""
+"""The parts that share a cluster, and the clusters that run at once. With six clusters on two
+cores, commands starve, because muster's own units have a higher CPU weight."""
 
 PARTS: Final = [part for wave in WAVES for parts in wave for part in parts]
 
@@ -137,7 +138,11 @@ def keep_logs(cluster: Cluster) -> Path:
     commands = "muster postgres status; muster ps; muster status; journalctl -u 'muster*' -u peer; "
     commands += "find /var/lib/muster-worker -type f -path '*/db*' | xargs cat"
     for host in (each for each in cluster.hosts if each.is_up):
-        (directory / f"{host.name}.log").write_text(host.run(commands, code=None))
+        try:
+            text = host.run(commands, code=None)
+        except subprocess.TimeoutExpired as error:  # it must not hide the failure itself
+            text = str(error)
+        (directory / f"{host.name}.log").write_text(text)
     return directory
 
 
