@@ -124,13 +124,18 @@ LOG_CHANGES_MAX: Final = LOG_URGENT_MAX - WAITING_COMMANDS_MAX
 is for changes that it has already accepted, and for its own."""
 
 STORE_BYTES_MAX: Final = 256 * 1024 * 1024
-"""Keys and values of the store, plus the registry's `ENTRY_BYTES` for each. The store is in memory,
-and a snapshot of it travels in one piece. This is a quarter of the largest snapshot that a follower
-accepts, so the snapshot fits even with its encoding, the clients' sessions and `store.reserve`."""
+"""The part of the store that is in memory: keys and values, plus `usage.ENTRY_BYTES` for each.
+Before cluster version 7, that includes the agents' data. This is a quarter of the largest snapshot
+that a follower accepts, so the snapshot fits even with its encoding, sessions and directory."""
 
 STORE_KEYS_MAX: Final = 1_000_000
-"""Keys of the store, from cluster version 7 on. Each takes about 380 bytes of memory more than
-`STORE_BYTES_MAX` counts, so millions of tiny entries would exceed the daemon's memory limit."""
+"""Keys in memory, from cluster version 7 on. Each takes about 380 bytes more than `STORE_BYTES_MAX`
+counts, so millions of tiny ones would exceed the daemon's memory limit."""
+
+STORE_LIMIT_BYTES: Final = 2 * 1024**3
+STORE_LIMIT_BYTES_MAX: Final = 8 * 1024**3
+"""The default and the highest limit of the whole store, with the agents' data on disk. The memory
+of its directory, and the time to replace a voter, grow with it."""
 
 TOKEN_CHARACTERS_MAX: Final = 256
 """A token in a client's hello: twice the longest that `access.tokens` makes."""

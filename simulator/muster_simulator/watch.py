@@ -177,7 +177,7 @@ class ClusterWatch:
 
     def is_quiet(self) -> bool:
         """Whether all voters have applied the same entries."""
-        applied = [(v.core.applied_index, v.journal.last_index) for v in self._voters().values()]
+        applied = [(v.applied_index, v.journal.last_index) for v in self._voters().values()]
         return len(frozenset(applied)) == 1 and applied[0][0] == applied[0][1]
 
     def check_state(self) -> None:
@@ -189,8 +189,8 @@ class ClusterWatch:
         for name, voter in voters.items():
             registry = voter.replica.registry
             entries = {
-                key: (entry.revision, entry.value)
-                for key, entry in registry.capture().entries.items()
+                entry.key: (entry.revision, entry.value)
+                for entry in registry.capture().all_entries()
             }
             self.acknowledged.final(name, registry.revision, entries)
             model.compare(name, registry.revision, entries)

@@ -54,7 +54,8 @@ class SimOffload:
         disk: SimDisk | None = None,
     ) -> None:
         """`durations_s` is not copied, so a host's disk stays slow when a new process starts.
-        Kinds: "fsync", "read", "snapshot", "transfer", "recorder", "events"."""
+        Kinds: "fsync", "read", "snapshot", "transfer", "recorder", "events", "page-loads",
+        "page-scans", "page-writes"."""
         self.durations_s = {} if durations_s is None else durations_s
         self._clock = clock
         self._disk = disk

@@ -6,7 +6,7 @@ import weakref
 import pytest
 import trio
 
-from muster.store import voter
+from muster.store import snapshots, voter
 from muster.store.disk.superblock import SnapshotStore, is_incoming
 from muster.store.replica import SnapshotPolicy, stored_state
 from muster_protocol.errors import Refused
@@ -22,7 +22,7 @@ KEYS = 25
 @pytest.fixture(autouse=True)
 def each_state_is_large(monkeypatch):
     monkeypatch.setattr(voter, "SNAPSHOTS", SnapshotPolicy(every_entries=10, keep_entries=2))
-    monkeypatch.setattr(voter, "UNLOAD_BYTES_MIN", 0)
+    monkeypatch.setattr(snapshots, "UNLOAD_BYTES_MIN", 0)
     monkeypatch.setattr("muster.store.replica.CHUNK_BYTES", 1_000)
 
 
@@ -55,7 +55,7 @@ def slow_down_loading(monkeypatch):
     run = SimOffload.run
 
     async def slowly(self, work, **options):
-        if work is voter.return_freed_memory:
+        if work is snapshots.return_freed_memory:
             is_unloaded.set()
             await trio.sleep(5.0)
         return await run(self, work, **options)
@@ -75,7 +75,7 @@ async def test_the_old_state_is_freed_before_the_new_one_is_loaded(autojump_cloc
 
     async with node_cluster(3) as cluster:
         leader, behind = await left_behind(cluster)
-        monkeypatch.setattr(voter, "stored_state", load)
+        monkeypatch.setattr(snapshots, "stored_state", load)
         await cluster.start(behind)
         await catches_up(cluster, leader, behind)
         assert alive == [0, 0]

@@ -535,7 +535,7 @@ async def test_a_node_may_stop_while_it_installs_a_snapshot(
         await cluster.start(behind)
         await cluster.until(lambda: behind.components.consistency.voter is not None)
         voter = behind.components.consistency.voter
-        await cluster.until(lambda: voter._store_in_use.locked())
+        await cluster.until(lambda: voter.snapshots._store_in_use.locked())
         await trio.sleep(0.3)
         assert voter.compaction.installed == 0
         behind.scope.cancel()

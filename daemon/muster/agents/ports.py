@@ -28,6 +28,9 @@ class StateStore(Protocol):
     def applied(self) -> Registry | None:
         """This node's replica; None if it has none."""
 
+    async def read_applied(self, work: Callable[[Registry], bool], /) -> bool:
+        """Run `work` on this node's replica, once its pages are loaded. Errors: Refused."""
+
     def revision(self) -> int:
         """The newest revision that this node knows."""
 

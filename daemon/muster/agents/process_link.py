@@ -6,6 +6,7 @@ the users' code. `process_rights` says whose states and calls these are.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import hashlib
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -42,7 +43,20 @@ from muster_protocol.errors import MusterError, OutcomeUnknown, Refused, RemoteE
 from muster_protocol.programs.agent_names import instance_of, key_in, key_of, shard_of
 from muster_protocol.programs.records import BEFORE, CODE, STATES, entries_of
 from muster_protocol.signals import signal as signals
-from muster_protocol.store.commands import Delete, Done, Get, KeyValue, List, Put, StoreResult
+from muster_protocol.store.commands import (
+    Delete,
+    Done,
+    Get,
+    KeyValue,
+    List,
+    ListPlans,
+    Operation,
+    Put,
+    StoreResult,
+)
+from muster_protocol.store.pages import NotLoaded
+from muster_protocol.store.registry import Registry
+from muster_protocol.store.tables import end_of
 from muster_protocol.types import Scope, Severity
 
 if TYPE_CHECKING:
@@ -55,6 +69,8 @@ MALFORMED: Final = "its message is malformed"
 
 VERSION_POLL_INTERVAL_S: Final = 1.0
 """How often the daemon checks whether an upgrade has raised the limits of running agents."""
+
+LOCAL_LOAD_TIMEOUT_S: Final = 1.0
 
 AskShared = Callable[[link.AgentCall, ProcessRights], Awaitable[Any]]
 """Answers a call that is a request about shared data (`link.SHARED`)."""
@@ -237,19 +253,41 @@ class AgentProcessLink:
             self._agents[message.agent] = self._line
             self._attach(message)
         store = self._node.store()
-        newest = self._save_revisions.get(message.epoch)
         replica = store.applied if store is not None else None
-        if replica is not None and newest is not None and replica.revision >= newest:
-            # This node's replica of the store has all that the shard has saved.
-            entries = replica.read(List(entries_of(message.agent)))
-            result = replica.read(Get(STATES + message.agent))
-            assert isinstance(entries, Done), "a listing always succeeds"
-            if not entries.more:
-                if message.with_entries and entries.entries:
-                    self._sender.add(as_entries(message, entries, is_first=True))
-                self._send_opened(message, getattr(result, "entry", None))
+        try:
+            if replica is not None and self._send_from(message, replica):
                 return
-        self._nursery.start_soon(self._send_state, message)
+        except NotLoaded:
+            self._nursery.start_soon(self._send_from_disk, message)
+        else:
+            self._nursery.start_soon(self._send_state, message)
+
+    def _send_from(self, message: link.OpenAgent, replica: Registry) -> bool:
+        """Send a small agent from this node's replica, if that has all that the shard has saved.
+        Errors: NotLoaded."""
+        newest = self._save_revisions.get(message.epoch)
+        if newest is None or replica.revision < newest:
+            return False
+        prefix = entries_of(message.agent)
+        if names := replica.paged.lacks((STATES + message.agent, prefix, end_of(prefix))):
+            raise NotLoaded(names)  # so that one query loads all of them
+        entries = replica.read(List(prefix))
+        result = replica.read(Get(STATES + message.agent))
+        assert isinstance(entries, Done), "a listing always succeeds"
+        if entries.more:
+            return False
+        if message.with_entries and entries.entries:
+            self._sender.add(as_entries(message, entries, is_first=True))
+        self._send_opened(message, getattr(result, "entry", None))
+        return True
+
+    async def _send_from_disk(self, message: link.OpenAgent) -> None:
+        """If this node's disk is slow or damaged, the leader sends the agent."""
+        send = functools.partial(self._send_from, message)
+        with self._clock.move_on_after(LOCAL_LOAD_TIMEOUT_S), contextlib.suppress(Refused):
+            if await self._store.current().read_applied(send):
+                return
+        await self._send_state(message)
 
     def _open_shard(self, message: link.OpenShard) -> None:
         self._agents[message.agent] = self._line
@@ -360,15 +398,16 @@ class AgentProcessLink:
         due = dict[str, float]()
         after = ""
         more = True
+        listing = ListPlans if self._store.has_version(features.PAGES) else List
         while more:
-            page = await self._submit_with_retry(List(prefix, after))
+            page = await self._submit_with_retry(listing(prefix, after))
             assert isinstance(page, Done), "a listing always succeeds"
             due |= due_times(page.entries, wall=self._clock.wall())
             more = page.more
             after = page.entries[-1].key if page.entries else ""
         self._sender.add(link.ShardOpened(shard.agent, shard.epoch, due))
         # This version does not record reads, so a later one must not trust the earlier marks.
-        if after and not shard.expire_after_s and await self._read(IDLE + shard.agent):
+        if not shard.expire_after_s and await self._read(IDLE + shard.agent):
             await self._submit_with_retry(Delete(IDLE + shard.agent))
 
     def _saved_apart(self, apart: Apart, write: link.SaveState, written: link.StateSaved) -> None:
@@ -407,7 +446,7 @@ class AgentProcessLink:
         result = await self._submit_with_retry(Get(key))
         return result.entry if isinstance(result, Done) else None
 
-    async def _submit_with_retry(self, operation: Get | List | Put | Delete) -> StoreResult:
+    async def _submit_with_retry(self, operation: Operation) -> StoreResult:
         """Retry a request to the store until it succeeds: there may be no quorum now."""
         while True:
             try:

@@ -21,6 +21,7 @@ from typing import Final, NoReturn, Protocol
 import msgspec
 
 from muster.base.atomic_files import sync_directory
+from muster.base.page_database import PageDatabase
 from muster_protocol.errors import ConfigError, DiskFull, LocalError, StorageError
 
 LOCK_NAME: Final = "lock"
@@ -28,6 +29,9 @@ LOCK_NAME: Final = "lock"
 TEMPORARY: Final = ".tmp"
 """The suffix of a file that is not complete yet. A start removes such files
 (`state_replacement.finish_replacement`)."""
+
+_PROBE_NAME: Final = "probe" + TEMPORARY
+_PROBE_BYTES: Final = 8 * 1024 * 1024
 
 
 class AppendFile(Protocol):
@@ -96,6 +100,9 @@ class Files(Protocol):
     def reserve(self, name: str, size_bytes: int) -> None:
         """Make an empty file that occupies this much space until it is removed. A file that already
         has its space stays unchanged. After DiskFull there is no such file."""
+
+    def database(self, name: str) -> PageDatabase:
+        """The database in this file. This call does not block: the first use opens it."""
 
 
 class SyncedAppend(msgspec.Struct, frozen=True):
@@ -336,6 +343,19 @@ class DiskFiles:
         except DiskFull:
             self.remove(name)
             raise
+
+    def database(self, name: str) -> PageDatabase:
+        from muster.base.sqlite_pages import SqlitePages
+
+        def create() -> None:
+            self.append(name).close()
+            self.sync_directory()
+
+        def check_space() -> None:
+            self.reserve(_PROBE_NAME, _PROBE_BYTES)
+            self.remove(_PROBE_NAME)
+
+        return SqlitePages(self.directory / name, create=create, check_space=check_space)
 
     def free_bytes(self) -> int:
         with _as_storage_error(self.directory, "inspect"):

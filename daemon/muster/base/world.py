@@ -195,6 +195,11 @@ class Offload(Protocol):
 SYNC: Final = "fsync"
 """The kind of work that clients may wait for, such as a write of shared data."""
 
+PAGE_LOADS: Final = "page-loads"
+PAGE_SCANS: Final = "page-scans"
+PAGE_WRITES: Final = "page-writes"
+"""Each kind of work on the agents' database has one thread of its own."""
+
 
 class ThreadOffload:
     """The real implementation: trio's worker threads, with a limit, and one own thread for syncs.
@@ -209,6 +214,9 @@ class ThreadOffload:
 
     def __init__(self) -> None:
         self._limiter = trio.CapacityLimiter(self.THREADS_MAX)
+        self._own_limiters = {
+            kind: trio.CapacityLimiter(1) for kind in (PAGE_LOADS, PAGE_SCANS, PAGE_WRITES)
+        }
         self._syncs: SyncThread | None = None
         """It gets only work in Python. The journal has a thread of its own (`World.syncer`)."""
         self._lock = trio.Lock()
@@ -228,7 +236,8 @@ class ThreadOffload:
             return work()
 
         try:
-            return await trio.to_thread.run_sync(begin, limiter=self._limiter)
+            limiter = self._own_limiters.get(kind, self._limiter)
+            return await trio.to_thread.run_sync(begin, limiter=limiter)
         except RuntimeError:
             if has_begun:
                 raise

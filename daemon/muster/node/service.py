@@ -61,6 +61,7 @@ from muster.scheduler.names.server import NameServer
 from muster.shared.handlers.shared import SharedHandlers
 from muster.signals.handlers.signals import SignalHandlers
 from muster.store.handlers.keys import StoreHandlers, WatchHandlers
+from muster.store.handlers.limit import LimitHandlers
 from muster.store.handlers.raft import RaftHandlers
 from muster.store.handlers.transactions import LockHandlers, TransactionHandlers
 from muster.store.handlers.votes import VoteHandlers
@@ -219,6 +220,7 @@ def answering_objects(
         RestoreHandlers(node.ports, audit),
         SnapshotHandlers(node.ports, audit),
         StoreHandlers(node.ports, audit),
+        LimitHandlers(node.ports, audit),
         TopologyHandlers(node.ports, audit),
         TransactionHandlers(node.ports, audit),
         VolumeHandlers(node.ports, audit, programs),

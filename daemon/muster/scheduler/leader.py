@@ -35,7 +35,6 @@ from muster.runtime.supervisor import AgentSpec
 from muster.scheduler.fencing import fence_host
 from muster.scheduler.ports import SendToWorker
 from muster_protocol.access.tokens import PROGRAM_TOKEN_FILE, parse_token
-from muster_protocol.agents.state import has_saved
 from muster_protocol.base import features
 from muster_protocol.base.wire.framing import Decoder, encode
 from muster_protocol.base.wire.hello import Purpose
@@ -452,9 +451,7 @@ class ProgramLeader(Agent):
                     term=leadership.term,
                     strategy=settings.placement,
                     boot_s=settings.hosts_boot_within_s,
-                    trials=Trials(
-                        self._node.cluster_version, functools.partial(has_saved, leadership.read)
-                    ),
+                    trials=Trials(self._node.cluster_version, leadership.has_saved),
                     images=Images(leadership.read),
                 )
                 self._term = _Term(leadership, director)

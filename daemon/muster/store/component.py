@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import trio
 
@@ -40,6 +40,7 @@ from muster.store.requests import DOWN, Fence, QuorumEvidence, Requests
 from muster.store.seat import Seat
 from muster.store.voter import Voter
 from muster.store.watching import Watching
+from muster_protocol.base.wire.framing import encode
 from muster_protocol.base.wire.hello import Purpose
 from muster_protocol.base.wire.raft import Configuration, SeatRequest
 from muster_protocol.effects import Effect
@@ -48,6 +49,7 @@ from muster_protocol.health.sign_rules import DISK_HANG_S
 from muster_protocol.store import bootstrap
 from muster_protocol.store.commands import Command, Operation, StoreResult, check_operation
 from muster_protocol.store.history import Page, WatchKeys
+from muster_protocol.store.page_messages import PAGE_REQUESTS, DiskState, DiskStateWanted
 from muster_protocol.store.quorum import Evidence
 from muster_protocol.store.raft.witness import Promises
 from muster_protocol.store.registry import Registry
@@ -57,6 +59,8 @@ if TYPE_CHECKING:
     from muster.base.histogram import Histogram
     from muster.base.net.peers import PeerConnection
     from muster.store.ports import Ports
+
+T = TypeVar("T")
 
 HANDOVER_GRACE_S: Final = 2.0
 """How long a request to change the electorate waits when this side may not act any more. The
@@ -183,6 +187,7 @@ class ConsistencyManager(Agent):
                 Purpose.RAFT: self._seat.serve_raft,
                 Purpose.PROPOSE: self._serve_propose,
                 Purpose.SNAPSHOT: self._serve_snapshot,
+                Purpose.PAGES: self._serve_pages,
                 Purpose.WATCH: self._serve_watch,
             }
             node_handlers = {
@@ -320,6 +325,12 @@ class ConsistencyManager(Agent):
         if self.voter is not None:
             await self.voter.serve_snapshot(connection)
 
+    async def _serve_pages(self, connection: PeerConnection) -> None:
+        if (voter := self.voter) is not None:
+            await voter.serve_stream(voter.serve_pages, connection)
+        elif PAGE_REQUESTS.decode(await connection.receive()) == DiskStateWanted():
+            await connection.send(encode(DiskState(self._ports.disk_space.free_bytes)))
+
     async def _serve_watch(self, connection: PeerConnection) -> None:
         if (voter := self.voter) is not None:
             serve = functools.partial(self._watching.serve, voter)
@@ -407,6 +418,13 @@ class ConsistencyManager(Agent):
         voter = self._seat.voter
         return None if voter is None or voter.replica.is_unloaded else voter.replica.registry
 
+    async def read_applied(self, work: Callable[[Registry], T]) -> T:
+        """Run `work` on `applied`, once the pages that it reads are loaded. The caller needs a
+        deadline. Errors: Refused("down")."""
+        if (voter := self.voter) is None:
+            raise Refused("down", DOWN)
+        return await voter.pager.loader.read(work)
+
     def revision(self) -> int:
         """The newest revision of the store that this node knows of; there may be newer ones."""
         voter = self._seat.voter
@@ -471,13 +489,13 @@ class ConsistencyManager(Agent):
         know yet what is committed, or is behind."""
         check_operation(operation)
         voter = self.voter
-        if voter is None or voter.core.guard.complete_at(self._clock.now()) is None:
+        if voter is None or voter.complete_at(self._clock.now()) is None:
             return None
         has_revision = await voter.has_revision(revision, timeout_s=CAUSAL_READ_TIMEOUT_S)
         if not has_revision or voter.replica.is_unloaded:
             return None
         now = self._clock.now()
-        complete_at = voter.core.guard.complete_at(now)
+        complete_at = voter.complete_at(now)
         assert complete_at is not None, "it was not None before"
         return voter.replica.read(operation), now - complete_at
 
@@ -497,7 +515,7 @@ class ConsistencyManager(Agent):
         if self.voter is None:
             raise Refused("down", DOWN)
         now = self._clock.now()
-        complete_at = self.voter.core.guard.complete_at(now)
+        complete_at = self.voter.complete_at(now)
         if complete_at is None:
             return await self.voter.uncommitted.state(), None
         return self.voter.replica.loaded(), now - complete_at

@@ -22,37 +22,44 @@ Consul's `peers.json`). With the same cluster id, the old majority would still b
 
 from __future__ import annotations
 
+import contextlib
+import functools
 from collections.abc import Callable, Sequence
 from typing import Final
 
 import msgspec
 
-from muster.base.files import Files
+from muster.base.files import TEMPORARY, Files
+from muster.base.page_database import PageDatabase
 from muster.base.world import Entropy
 from muster.runtime.executor import read_record
-from muster.store.disk import state_replacement
+from muster.store.disk import page_files, state_replacement
 from muster.store.disk.backups import Backup
 from muster.store.disk.journal import Journal, Recovered, engine_entry, is_segment, sequence_of
 from muster.store.disk.recovery import read_journal, write_log
 from muster.store.disk.superblock import (
     MARK_KEY_BYTES,
+    PAGED_FORMAT,
     SUPERBLOCK_FORMAT,
     SnapshotStore,
     Superblock,
     read_superblock,
 )
+from muster.store.paging.policy import PagingPolicy
 from muster.store.raft.engine import FIRST_ENTRY
 from muster.store.replica import stored_state, with_log
+from muster_protocol.base import features
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.base.wire.raft import Configuration, Entry, Reconfiguration, Voter
-from muster_protocol.errors import RemoteError, StorageCorrupt, StorageError
+from muster_protocol.errors import LocalError, RemoteError, StorageCorrupt, StorageError
 from muster_protocol.limits import VOTER_NUMBERS
 from muster_protocol.membership.peers import Peer, peers_in
-from muster_protocol.store.commands import KeyValue
+from muster_protocol.store.commands import Command, Done, KeyValue, Put
 from muster_protocol.store.raft.survivors import Survey, sole_voter
 from muster_protocol.store.raft.translation import call_of
 from muster_protocol.store.raft.witness import load_promises
 from muster_protocol.store.registry import Registry
+from muster_protocol.store.slices import Captured
 from muster_protocol.store.versions import check_release
 from muster_protocol.types import ClusterId, NodeId
 
@@ -69,6 +76,10 @@ RESTORED_INDEX: Final = 100
 The journal of a node that joins has exactly that first entry. The leader would take it for the
 beginning of its own log, send only the entries after it, and never the snapshot, which has all the
 data."""
+
+_IMPORTING: Final = PagingPolicy()
+
+AfterSlice = Callable[[Registry], None]
 
 
 # --- what a directory holds -----------------------------------------------------------------------
@@ -145,6 +156,7 @@ def read_voter(files: Files) -> StoredVoter | None:
     journal = read_journal(files, superblock, manifest)
     applied = manifest.last.index if manifest is not None else 1
     registry = stored_state(store, manifest)
+    registry.paged.cache.read = page_files.offline_reader(files, superblock.generation)
     entries = journal[applied + 1 - journal.first_index :]
     return StoredVoter(superblock, journal, with_log(registry, applied, entries))
 
@@ -158,13 +170,17 @@ def stored_peers(files: Files) -> tuple[Peer, ...]:
         return ()
 
 
-def state_of(backup: Backup, keeps: Callable[[KeyValue], bool] | None = None) -> Registry:
+def state_of(
+    backup: Backup,
+    keeps: Callable[[KeyValue], bool] | None = None,
+    after_slice: AfterSlice | None = None,
+) -> Registry:
     """The state that a backup holds. `keeps` sees each entry, and selects those that it gets.
 
     Errors: StorageCorrupt; ReleaseTooOld if its cluster used more than this release knows.
     """
     try:
-        registry = Registry.restore(backup.slices, keeps)
+        registry = Registry.restore(backup.slices, keeps, after_slice)
     except RemoteError as error:
         raise StorageCorrupt(f"the backup holds no valid data: {error}") from error
     if registry.revision != backup.header.revision:
@@ -198,8 +214,8 @@ def recover(files: Files, stored: StoredVoter, entropy: Entropy) -> Superblock:
     voter = Voter(new.node, new.generation)
     electorate = sole_voter(journal.configuration, voter, previous.index + 1)
     stored.registry.skip_revisions(REVISIONS_SKIPPED)
-    _begin(files, new, stored.registry, electorate, previous, term, old=ClusterId(old.cluster))
-    return new
+    load = functools.partial(Registry.restore, stored.registry.capture().slices(), None)
+    return _begin(files, new, load, electorate, previous, term, old=ClusterId(old.cluster))[0]
 
 
 def restore(
@@ -209,17 +225,27 @@ def restore(
     entropy: Entropy,
     *,
     cluster: str = "",
-    state: Registry | None = None,
+    mark: Put | None = None,
 ) -> tuple[Superblock, int]:
     """Begin a new cluster with the state of a backup, and this node as its only voter. Blocks.
     Returns also the first revision of the new cluster. Older state in the directory is put aside.
-    `cluster`: its new, random id, if the caller needed that before. `state`: that of the backup, if
-    the caller has read it already.
+    `cluster`: its new, random id, if the caller needed that before. `mark`: a record to add.
 
     Errors: as `state_of`, and as `recover`.
     """
-    registry = state_of(backup) if state is None else state
-    registry.skip_revisions(REVISIONS_SKIPPED)
+
+    def load(after_slice: AfterSlice) -> Registry:
+        state = state_of(backup, after_slice=after_slice)
+        if mark is not None:
+            session = entropy.token_bytes(16).hex()
+            result = state.apply(Command(session, 1, state.revision, backup.header.wall, mark))
+            if not isinstance(result, Done):
+                raise LocalError(
+                    "the store in this backup is full: restore it with muster store restore"
+                )
+        state.skip_revisions(REVISIONS_SKIPPED)
+        return state
+
     state_replacement.finish_replacement(files)
     new = Superblock(
         SUPERBLOCK_FORMAT,
@@ -231,37 +257,66 @@ def restore(
     size = backup.header.voters if backup.header.voters in VOTER_NUMBERS else 0
     electorate = Configuration((Voter(me, new.generation),), RESTORED_INDEX + 1, size=size)
     previous = Entry(FIRST_ENTRY[0], RESTORED_INDEX, RESTORED_TERM)
-    _begin(files, new, registry, electorate, previous, RESTORED_TERM, old=None)
-    return new, registry.revision
+    return _begin(files, new, load, electorate, previous, RESTORED_TERM, old=None)
 
 
 def _begin(
     files: Files,
     new: Superblock,
-    registry: Registry,
+    load: Callable[[AfterSlice], Registry],
     electorate: Configuration,
     previous: Entry,
     term: int,
     *,
     old: ClusterId | None,
-) -> None:
-    """Replace the directory's state by a snapshot of `registry` and a log of two entries:
-    `previous`, and the electorate. `old`: the cluster that the new one continues. Errors: as
-    `recover`."""
+) -> tuple[Superblock, int]:
+    """Replace the directory's state by a snapshot of what `load` returns, and a log of two entries:
+    `previous`, and the electorate. `old`: the cluster that the new one continues. Returns the
+    superblock and the revision. Errors: as `recover`."""
     last = Entry(call_of(encode(Reconfiguration(electorate))), electorate.index, term)
     log = Recovered(electorate, [engine_entry(previous), engine_entry(last)], term, new.node)
     staged = state_replacement.Staged(files, new.generation)
     try:
+        database = page_files.database_name(new.generation)
+        with contextlib.closing(files.database(database + TEMPORARY)) as pages:
+            captured = _import(load, pages)
         SnapshotStore(staged).write(
-            registry.capture().slices(), previous=previous, last=last, configuration=electorate
+            captured.slices(), previous=previous, last=last, configuration=electorate
         )
+        if captured.names_pages:
+            page_files.put_in_place(files, database)
+            new = msgspec.structs.replace(new, format=PAGED_FORMAT)
         write_log(staged, new, log, next_sequence(files.names()))
         state_replacement.stage_ancestors(files, new.generation, old)
         state_replacement.activate(files, new)
-    except StorageError:
+    except LocalError:
         if read_superblock(files) != new:
             staged.abandon()
         raise
+    return new, captured.revision
+
+
+def _import(load: Callable[[AfterSlice], Registry], database: PageDatabase) -> Captured:
+    """Load a state, and write the agents' data as it comes. That of an earlier cluster version
+    stays in the snapshot, where earlier releases can read it."""
+
+    def is_paged(state: Registry) -> bool:
+        return features.PAGES.in_cluster(state.version) and state.paged.size > 0
+
+    def write_pages(state: Registry, left_bytes: int = _IMPORTING.write_bytes) -> None:
+        if is_paged(state):
+            state.paged.open_bytes_max = _IMPORTING.open_bytes
+        cache = state.paged.cache
+        while cache.unwritten_bytes > left_bytes:
+            pages = cache.next_to_write(_IMPORTING.write_bytes)
+            database.write(pages)
+            cache.written(pages)
+            cache.trim(0)
+
+    state = load(write_pages)
+    captured = state.capture(names_pages=is_paged(state))
+    write_pages(state, 0)
+    return captured
 
 
 def next_sequence(names: Sequence[str]) -> int:

@@ -35,6 +35,7 @@ import trio
 from muster.base.files import Files, write_atomically
 from muster.base.net.peers import CONNECTION_ERRORS
 from muster.store.disk.journal import is_segment
+from muster.store.disk.page_files import PAGES_RESERVE_NAME, is_page_file
 from muster.store.disk.recovery import create_journal
 from muster.store.disk.state_replacement import CLUSTER_NAME
 from muster.store.disk.superblock import (
@@ -114,7 +115,8 @@ def retire(files: Files, superblock: Superblock) -> None:
 def forget(files: Files) -> None:
     """Remove the files of a retired journal. Blocks. Errors: StorageError."""
     for name in files.names():
-        if is_segment(name) or is_snapshot(name) or is_incoming(name):
+        is_of_pages = is_page_file(name) or name == PAGES_RESERVE_NAME
+        if is_segment(name) or is_snapshot(name) or is_incoming(name) or is_of_pages:
             files.remove(name)
     files.sync_directory()
     files.remove(SUPERBLOCK_NAME)

@@ -55,12 +55,16 @@ class Leadership:
     @property
     def is_store_full(self) -> bool:
         registry = self._voter.replica.registry
-        return reserve.is_full(registry.used_bytes, registry.store_bytes_max)
+        return any(reserve.is_full(*each) for each in registry.limits.values())
 
     def read(self, operation: commands.Operation) -> commands.StoreResult:
         """Read what this node has applied. After `confirm`, that includes every change which was
         committed when `confirm` was called."""
         return self._voter.replica.read(operation)
+
+    def has_saved(self, program: str, code: str) -> bool:
+        """Whether any agent of a program may have a state from this code."""
+        return self._voter.replica.registry.usage.has_saved(program, code)
 
     def count(self, directory: str) -> int:
         """Count the keys that this node has applied."""

@@ -6,8 +6,9 @@ that proposed it, its result goes back to `proposals`.
 **Applying.** `Replica` owns the store (`Registry`) and applies each committed batch to it. Applying
 never raises: every node would repeat the exception on every tick, and the whole cluster would stop
 (deviation D16 in docs/trust/consistency.md). A batch that cannot be decoded is skipped. All nodes
-skip the same ones, and each counts and reports them. There is one exception: a node must end if its
-release does not know the cluster's version. It might skip a command that the others apply.
+skip the same ones, and each counts and reports them. But a node must end for an error that the
+others would not have: of its own storage or memory, or because its release does not know the
+cluster's version. A batch that needs a page from the disk waits in a backlog (`paging.applier`).
 
 **Reading without a quorum.** After a start without a quorum, the state is that of the newest
 snapshot. Only a leader knows which log entries after it are committed. A state without those
@@ -43,9 +44,12 @@ removes the file's name, but does not end a transfer in progress (D27).
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import functools
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+import itertools
+import math
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 
 import msgspec
@@ -55,13 +59,14 @@ from muster.base.files import Files
 from muster.store.disk.journal import Segment
 from muster.store.disk.recovery import write_image
 from muster.store.disk.superblock import SNAPSHOT_BYTES_MAX, SnapshotStore
+from muster.store.paging.policy import PAGING
 from muster.store.raft.core import RaftCore
 from muster.store.raft.recording import LogTrimmed
 from muster_protocol.base.wire.framing import Decoder, encode
 from muster_protocol.base.wire.hello import Purpose
 from muster_protocol.base.wire.raft import Manifest, SnapshotWanted, is_reconfiguration
 from muster_protocol.effects import Notify
-from muster_protocol.errors import Refused, RemoteError, StorageCorrupt
+from muster_protocol.errors import Refused, RemoteError, StorageCorrupt, StorageError
 from muster_protocol.limits import FRAME_BYTES_MAX
 from muster_protocol.store.commands import (
     Command,
@@ -71,8 +76,10 @@ from muster_protocol.store.commands import (
     batch_id,
     decode_batch,
 )
+from muster_protocol.store.pages import NotLoaded
 from muster_protocol.store.raft.translation import batch_of
-from muster_protocol.store.registry import Captured, Registry
+from muster_protocol.store.registry import Registry
+from muster_protocol.store.slices import Captured
 from muster_protocol.store.versions import check_release
 from muster_protocol.types import Address, NodeId, Severity
 
@@ -100,6 +107,15 @@ _REQUESTS: Decoder[SnapshotWanted] = Decoder(SnapshotWanted)
 # --- applying and reading -------------------------------------------------------------------------
 
 
+class _Committed(msgspec.Struct, eq=False):
+    """A batch that is not applied yet, with the `results` of its first commands."""
+
+    data: bytes
+    index: int
+    commands: Sequence[Command] | None = None
+    results: list[StoreResult] = []
+
+
 class Replica(msgspec.Struct, eq=False, kw_only=True):
     """Owns the store, and applies committed batches to it.
 
@@ -115,32 +131,71 @@ class Replica(msgspec.Struct, eq=False, kw_only=True):
     skipped: int = 0
     is_unloaded: bool = False
     """A snapshot is about to replace the state, and `registry` has no keys until then."""
+    backlog: collections.deque[_Committed] = msgspec.field(default_factory=collections.deque)
+    """The committed batches that wait, in order. The owner must call `resume` for them."""
+    may_apply: Callable[[], bool] = lambda: True
 
     def apply(self, data: bytes, index: int) -> None:
-        """Apply the next committed batch, at log index `index`. Errors: ReleaseTooOld."""
+        """Apply the next committed batch, at log index `index`, or add it to the backlog.
+
+        Errors: ReleaseTooOld, StorageError, MemoryError.
+        """
         if self.is_unloaded:
             return  # the snapshot has this batch
-        self.applied_index = index
-        try:
-            origin, number = batch_id(data)
-            commands = self.proposed_commands(origin, number) or decode_batch(data).commands
-        except RemoteError as error:
-            self._skip(index, str(error))
-            return
-        results = self._apply_all(commands, index)
-        check_release(self.registry.version)
-        self.on_applied(origin, number, results, index)
+        self.backlog.append(_Committed(data, index))
+        if len(self.backlog) == 1:
+            with contextlib.suppress(NotLoaded):  # it stays in the backlog
+                self.resume()
 
-    def _apply_all(self, commands: Sequence[Command], index: int) -> list[StoreResult]:
-        results: list[StoreResult] = []
-        for command in commands:
+    @property
+    def is_within_batch(self) -> bool:
+        """Whether some commands of a batch are applied, and the next one waits."""
+        return bool(self.backlog and self.backlog[0].results)
+
+    def resume(self, bytes_max: float = math.inf) -> None:
+        """Apply about so much of the backlog. Errors: NotLoaded, and those of `apply`."""
+        while self.backlog and bytes_max > 0 and (self.may_apply() or self.is_within_batch):
+            self._apply_batch(self.backlog[0])
+            bytes_max -= len(self.backlog.popleft().data)
+
+    def finish_blocking(self) -> None:
+        """Apply the backlog, outside the event loop. Errors: those of `apply`."""
+        if self.backlog:
+            self.registry.paged.loading(self.resume)
+
+    def upcoming(self, count: int) -> Iterator[Operation]:
+        """The next operations of the backlog."""
+        waiting = (
+            each for batch in self.backlog for each in self._commands(batch)[len(batch.results) :]
+        )
+        with contextlib.suppress(RemoteError):  # that batch is reported when its turn comes
+            yield from (command.operation for command in itertools.islice(waiting, count))
+
+    def _commands(self, batch: _Committed) -> Sequence[Command]:
+        if batch.commands is None:
+            batch.commands = decode_batch(batch.data).commands
+        return batch.commands
+
+    def _apply_batch(self, batch: _Committed) -> None:
+        try:
+            origin, number = batch_id(batch.data)
+            commands = self.proposed_commands(origin, number) or self._commands(batch)
+        except RemoteError as error:
+            self.applied_index = batch.index
+            self._skip(batch.index, str(error))
+            return
+        results = batch.results
+        for command in commands[len(results) :]:
             try:
                 results.append(self.registry.apply(command))
+            except (NotLoaded, StorageError, MemoryError):
+                raise
             except Exception as error:  # noqa: BLE001 (it would stop every replica)
-                self._skip(index, f"{type(error).__name__}: {error}")
-                failed = Rejected(self.registry.revision, "internal error while applying")
-                results.append(failed)
-        return results
+                self._skip(batch.index, f"{type(error).__name__}: {error}")
+                results.append(Rejected(self.registry.revision, "internal error while applying"))
+        self.applied_index = batch.index
+        check_release(self.registry.version)
+        self.on_applied(origin, number, results, batch.index)
 
     def _skip(self, index: int, reason: str) -> None:
         self.skipped += 1
@@ -155,11 +210,15 @@ class Replica(msgspec.Struct, eq=False, kw_only=True):
         return self.registry
 
     def read(self, operation: Operation) -> StoreResult:
-        """Read from this replica; the result may be stale. Errors: Refused while it is unloaded."""
+        """Read from this replica; the result may be stale. Errors: NotLoaded; Refused while it is
+        unloaded."""
         return self.loaded().read(operation)
 
     def capture(self) -> Captured:
-        return self.loaded().capture()
+        """The state for a Raft snapshot, which names its pages if any may be on the disk."""
+        assert not self.is_within_batch, "the snapshot would match no log index"
+        registry = self.loaded()
+        return registry.capture(names_pages=registry.paged.open_bytes_max < math.inf)
 
     def unload(self) -> None:
         """Free the keys and values until `replace`. Watches keep their history."""
@@ -168,6 +227,7 @@ class Replica(msgspec.Struct, eq=False, kw_only=True):
         empty.version = self.registry.version
         empty.history = self.registry.history
         self.registry = empty
+        self.backlog.clear()
         self.is_unloaded = True
 
     def replace(self, registry: Registry, applied_index: int) -> None:
@@ -176,6 +236,8 @@ class Replica(msgspec.Struct, eq=False, kw_only=True):
         self.registry = registry
         self.applied_index = applied_index
         self.is_unloaded = False
+        while self.backlog and self.backlog[0].index <= applied_index:
+            self.backlog.popleft()
 
 
 def stored_state(store: SnapshotStore, manifest: Manifest | None) -> Registry:
@@ -210,7 +272,10 @@ def with_log(
     registry: Registry, applied_index: int, entries: Iterable[tuple[bytes, int, int]]
 ) -> Registry:
     """Apply these log entries to `registry` too, committed or not, and return it. Entries that
-    cannot be decoded are skipped, as every replica skips them. Errors: ReleaseTooOld."""
+    cannot be decoded are skipped, as every replica skips them. It may block to read pages, and
+    writes none: uncommitted entries must not reach the database. Errors: ReleaseTooOld,
+    StorageError."""
+    registry.paged.open_bytes_max = PAGING.open_bytes
     replica = Replica(
         registry=registry,
         applied_index=applied_index,
@@ -222,6 +287,7 @@ def with_log(
         data = batch_of(command)
         if data is not None and not is_reconfiguration(data):
             replica.apply(data, index)
+            replica.finish_blocking()
     return replica.registry
 
 
@@ -233,19 +299,22 @@ def _ignore(*_: Any) -> None:
     pass
 
 
+RunInThread = Callable[[Callable[[], Registry]], Awaitable[Registry]]
+
+
 class UncommittedView:
     """The state with the whole log applied, committed or not. It is computed on demand, and cached
     until the log or the state changes."""
 
-    def __init__(self, *, journal: Journal, replica: Replica, offload: Offload) -> None:
+    def __init__(self, *, journal: Journal, replica: Replica, run: RunInThread) -> None:
         self._journal = journal
         self._replica = replica
-        self._offload = offload
+        self._run = run
         self._cache: tuple[tuple[int, int, int | None], Registry] | None = None
         self._computing = trio.Lock()
 
     async def state(self) -> Registry:
-        """The state, which the caller must not change. Errors: ReleaseTooOld."""
+        """The state, which the caller must not change. Errors: ReleaseTooOld, Refused."""
         async with self._computing:  # each copy takes as much memory as the store
             return await self._state()
 
@@ -257,11 +326,10 @@ class UncommittedView:
             return self._replica.loaded()
         cache_key = (applied, last, journal.term_at(last))
         if self._cache is None or self._cache[0] != cache_key:
-            captured = self._replica.capture()
+            # A batch that is half applied comes again. Its sessions make that harmless.
+            captured = self._replica.loaded().capture()
             entries = journal[applied + 1 - journal.first_index :]
-            state = await self._offload.run(
-                lambda: with_log(Registry.of(captured), applied, entries), kind="snapshot"
-            )
+            state = await self._run(lambda: with_log(Registry.of(captured), applied, entries))
             if self._replica.applied_index != applied or self._replica.is_unloaded:
                 return state  # this caller may use the result, but it is too old to be cached
             self._cache = cache_key, state
@@ -362,15 +430,17 @@ class Compaction(Generic[S]):
         """Whether a snapshot is due, with the log applied up to `index`."""
         manifest = self._journal.manifest
         return self._policy.is_due(
-            entries=index - self._newest_index,
+            entries=index - self.newest_index,
             log_bytes=self._journal.log_bytes,
             snapshot_bytes=manifest.size_bytes if manifest else 0,
         )
 
-    def begin(self) -> Callable[[], Manifest]:
+    def begin(self, index: int | None = None) -> Callable[[], Manifest]:
         """Capture the present state. Returns the work that writes it durably; call `end` after it.
+        `index`: how far the state has applied the log, if it may lag behind the engine.
+
         Errors of that work: StorageError; nothing has changed then."""
-        index = self._core.applied_index
+        index = index or self._core.applied_index
         captured = self._state.capture()
         previous = self._journal.entry_at(index - 1)
         last = self._journal.entry_at(index)
@@ -387,10 +457,11 @@ class Compaction(Generic[S]):
         """Call this when the snapshot is durable. Returns the work that removes the files which the
         snapshot covers; None if a newer one was installed meanwhile and has removed them."""
         self.taken += 1
-        return self.clean_up(manifest) if manifest.last.index > self._newest_index else None
+        return self.clean_up(manifest) if manifest.last.index > self.newest_index else None
 
     @property
-    def _newest_index(self) -> int:
+    def newest_index(self) -> int:
+        """The last entry that the newest snapshot covers; 0 without one."""
         return self._journal.manifest.last.index if self._journal.manifest else 0
 
     def clean_up(self, manifest: Manifest) -> Callable[[], None]:

@@ -34,6 +34,7 @@ from muster.store.journal_lifecycle import (
     retire,
 )
 from muster.store.links import VoterLinks
+from muster.store.migration_limit import limit_until_migrated
 from muster.store.raft.engine import FIRST_ENTRY
 from muster.store.seat_manager import SeatManager
 from muster.store.voter import Voter, load_state
@@ -194,6 +195,7 @@ class Seat:
                     nursery.start_soon(manager.run)
                     nursery.start_soon(upgrading.run)
                     nursery.start_soon(voter.leasing.run)
+                    nursery.start_soon(limit_until_migrated, voter, self._ports)
                     task_status.started()
         finally:
             self._has_ended.set()

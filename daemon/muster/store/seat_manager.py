@@ -15,8 +15,13 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
+from muster.base.disk_space import ENOUGH_BYTES
 from muster.base.polling import until_poll
+from muster.store.disk.page_files import disk_bytes
 from muster.store.journal_lifecycle import ask_to_enlist
+from muster.store.paging.exchange import disk_state_of
+from muster.store.paging.policy import LARGE_BYTES
+from muster_protocol.base import features
 from muster_protocol.base.wire.raft import Configuration, EnlistRequest, SeatRequest, Voter
 from muster_protocol.effects import Notify
 from muster_protocol.errors import OutcomeUnknown, Refused
@@ -50,6 +55,8 @@ class SeatManager:
         self._step_lock = trio.Lock()
         self._in_flight = 0
         """Requests that have not ended."""
+        self._too_small: set[NodeId] = set()
+        """The members that got no seat for lack of space. Each is reported once."""
         self._term: int | None = None
         self._policy: seat_policy.SeatPolicy
         self._request_policy: seat_policy.SeatRequestPolicy
@@ -213,7 +220,8 @@ class SeatManager:
     async def _enlist_member(self, step: seat_policy.Enlist) -> None:
         node = step.node
         request = EnlistRequest(self._electorate(), step.as_witness)
-        generation = await ask_to_enlist(self._ports, node, request)
+        is_fit = step.as_witness or await self._has_space(node)
+        generation = await ask_to_enlist(self._ports, node, request) if is_fit else ""
         if not self._may_change():
             return
         current = self._electorate()
@@ -223,6 +231,23 @@ class SeatManager:
             await self._change(with_learner(current, Voter(node, generation)))
         elif not self._policy.why_no_witness(current):
             await self._change(with_witness(current, Voter(node, generation)))
+
+    async def _has_space(self, node: NodeId) -> bool:
+        """Whether the store fits this member's disk. If not, another one should get the seat."""
+        size = self._voter.replica.registry.store_bytes
+        if size < LARGE_BYTES or not features.PAGES.in_cluster(self._voter.version):
+            return True
+        needed = disk_bytes(size) + ENOUGH_BYTES
+        state = await disk_state_of(self._ports, node)
+        if state is not None and state.free_bytes < needed:
+            if node not in self._too_small:
+                name = self._ports.names().get(node, node[:8])
+                reason = f"{name} needs {needed // 2**20} MiB of free space to become a voter"
+                self._ports.notify(Notify("raft.electorate.refused", fields={"reason": reason}))
+            self._too_small.add(node)
+            return False
+        self._too_small.discard(node)
+        return True
 
     def _propose(self, desired: Configuration) -> None:
         refusal = self._voter.core.guard.why_not_change(desired)

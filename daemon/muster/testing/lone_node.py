@@ -19,13 +19,7 @@ from muster_protocol.effects import Notify
 from muster_protocol.membership.member import MemberView
 from muster_protocol.programs import records
 from muster_protocol.scheduler.overview import Overview
-from muster_protocol.store.commands import (
-    Command,
-    Put,
-    StoreResult,
-    Transaction,
-    is_read,
-)
+from muster_protocol.store.commands import Command, Put, StoreResult, Transaction, is_read
 from muster_protocol.store.quorum import QuorumVerdict, Standing
 from muster_protocol.store.registry import Registry
 from muster_protocol.store.versions import NEWEST
@@ -47,6 +41,9 @@ class MemoryStore:
         self.is_host_dead = False
         """The host has died, and its last messages do not arrive."""
         self._die = die
+
+    async def read_applied(self, work: Callable[[Registry], bool]) -> bool:
+        return work(self.applied)
 
     def revision(self) -> int:
         """The newest revision."""

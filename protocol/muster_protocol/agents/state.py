@@ -49,11 +49,9 @@ from muster_protocol.agents.link import (
     StateSaved,
 )
 from muster_protocol.base.wire.framing import Decoder
-from muster_protocol.errors import RemoteError
 from muster_protocol.limits import TRANSACTION_BYTES_MAX, TRANSACTION_MAX, VALUE_BYTES_MAX
 from muster_protocol.programs.agent_names import instance_of, key_of
 from muster_protocol.programs.records import APART, STATES, allocation_key, entries_of
-from muster_protocol.scheduler.stored import items
 from muster_protocol.store.commands import (
     BulkTransaction,
     Command,
@@ -327,19 +325,3 @@ def _wakes_at(entry: KeyValue, wall: float) -> float | None:
         return 0.0
     times = [0.0 if timer.due_wall >= NEVER else timer.due_wall for timer in plans.timers]
     return min(times, default=entry.wall + CALL_S_MAX)
-
-
-def has_saved(read: Callable[[Operation], StoreResult], name: str, code: str) -> bool:
-    """Whether any agent of the program `name` has a state from this code (`AgentCode.identity`)."""
-    for item in items(read, STATES + name):
-        is_own = item.key.removeprefix(STATES).partition("/")[0] == name
-        if is_own and _may_be_from(item.value, code):
-            return True
-    return False
-
-
-def _may_be_from(value: bytes, code: str) -> bool:
-    try:
-        return SAVED_STATES.decode(value).code == code
-    except RemoteError:  # a process can save any bytes, and must not end the leader with them
-        return True

@@ -319,6 +319,20 @@ class BackupParams(Params, frozen=True, kw_only=True):
     stale: bool = False
 
 
+class LimitParams(Params, frozen=True, kw_only=True):
+    """`limit_bytes`: the new limit of the store; None to leave it as it is."""
+
+    limit_bytes: UInt | None = None
+
+
+class LimitResult(Result, frozen=True, kw_only=True):
+    """The size of all keys and agents in the store, and its limit."""
+
+    schema: str = "muster.store-limit/1"
+    store_bytes: int
+    limit_bytes: int
+
+
 class VoterRow(Result, frozen=True, kw_only=True):
     """One seat in the Raft configuration. `role`: leader, voter, learner, witness. Only the leader
     knows `lag` and `answer_age_s`; a witness has no log and so no lag."""
@@ -543,6 +557,15 @@ STORE_METHODS: Final[Mapping[str, Method]] = {
         NoParams,
         PartitionResult,
         "Report which voters this node reaches, and whether they form a quorum.",
+    ),
+    "store.limit": Method(
+        "idempotent",
+        ADMIN,
+        LimitParams,
+        LimitResult,
+        "Return the size and the limit of the store. `limit_bytes` sets the limit first, to "
+        "between 256 MiB and 8 GiB.",
+        typed="store_limit",
     ),
     "store.backup": Method(
         "items",

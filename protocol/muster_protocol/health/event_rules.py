@@ -80,6 +80,12 @@ NOTICES: Final = _by_source(
          "warning", "a sync of the journal does not finish"),
     Rule("raft.state.diverged", "state.diverged", "the stored data of the voters differs: {nodes}",
          "error", "they applied the same log with different results", data=("index", "nodes")),
+    Rule("store.pages.damaged", "state.damaged", "agents' data on this node's disk is damaged",
+         "error", "a page in {path} is missing, or does not match its checksum"),
+    Rule("store.pages.repaired", "state.repaired", "this node has all data of agents again",
+         "warning", "it has repaired {path}"),
+    Rule("store.pages.hands.over", "state.stalled", "this node hands leadership over",
+         "warning", "its database with the agents' data is slow or damaged"),
     Rule("raft.entry.skipped", "entry.skipped", "this node could not apply an entry of the log",
          "error", "{reason}", data=("index",)),
     Rule("raft.snapshot.failed", "snapshot.failed", "this node could not install a snapshot",
@@ -418,6 +424,7 @@ IGNORED: Final[Mapping[str, str]] = {
     "relay.signal.refused": "the publisher's matter",
     "relay.signal.unsendable": "the publisher's matter",
     "snapshot.postponed": "retried",
+    "store.pages.postponed": "retried",
     "streams.refused": "repeated: counted by muster_refused_total",
 }
 """Notices that make no event, with the reason."""

@@ -87,7 +87,7 @@ class Trials:
         cluster_version: Callable[[], int] = lambda: 0,
         has_saved: Callable[[str, str], bool] = lambda _name, _code: False,
     ) -> None:
-        """`has_saved`: see `agents.state.has_saved`. Without arguments, there are no trials."""
+        """`has_saved`: see `Usage.has_saved`. Without arguments, there are no trials."""
         self.cluster_version = cluster_version
         self._has_saved = has_saved
         self._obstacles: dict[tuple[str, int, float], float] = {}

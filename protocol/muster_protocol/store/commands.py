@@ -39,6 +39,9 @@ BULK_CHANGES_MAX: Final = 2_000
 PURGE_KEYS_MAX: Final = 5_000
 """The keys that one `Purge` deletes. A voter needs about 10 ms for so many."""
 
+PURGE_BYTES_MAX: Final = 4 * 1024 * 1024
+"""A `Purge` also ends at this size, because it has to read what it deletes."""
+
 Key = Annotated[str, msgspec.Meta(min_length=1, max_length=KEY_BYTES_MAX)]
 Value = Annotated[bytes, msgspec.Meta(max_length=VALUE_BYTES_MAX)]
 SessionId = Annotated[str, msgspec.Meta(min_length=32, max_length=32)]
@@ -187,15 +190,25 @@ class Purge(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=11):
 
 class Summarize(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=12):
     """Read the summaries of the agents whose full names start with `prefix` and come after `after`,
-    in order."""
+    in order. Without `has_sizes`, their entries are not counted, which spares reading them."""
 
     prefix: Key
     after: Annotated[str, msgspec.Meta(max_length=KEY_BYTES_MAX)] = ""
     limit: Annotated[int, msgspec.Meta(ge=1, le=LIST_KEYS_MAX)] = LIST_KEYS_MAX
+    has_sizes: bool = True
 
 
 class Measure(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=13):
     """Read how much of the store each program takes."""
+
+
+class ListPlans(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=14):
+    """Read those states below `prefix` and after `after` whose agents must wake by themselves. The
+    limit is low, because each of them may be in another page."""
+
+    prefix: Key
+    after: Annotated[str, msgspec.Meta(max_length=KEY_BYTES_MAX)] = ""
+    limit: Annotated[int, msgspec.Meta(ge=1, le=LIST_KEYS_MAX)] = 128
 
 
 Operation = (
@@ -212,6 +225,7 @@ Operation = (
     | Purge
     | Summarize
     | Measure
+    | ListPlans
 )
 """A leader proposes a new kind only if `versions` says that every member knows it."""
 
@@ -470,7 +484,7 @@ def is_result_of(result: StoreResult, operation: Operation) -> bool:
     if isinstance(result, Transacted):
         return isinstance(operation, Transaction | BulkTransaction)
     if isinstance(result, Done):
-        returns_no_entry = isinstance(operation, List | Raise)
+        returns_no_entry = isinstance(operation, List | ListPlans | Raise)
         has_own_result = type(operation) in _WITH_OWN_RESULT
         return (result.entry is None) == returns_no_entry and not has_own_result
     if isinstance(result, Summarized):
@@ -478,7 +492,7 @@ def is_result_of(result: StoreResult, operation: Operation) -> bool:
     return isinstance(operation, Measure) or not isinstance(result, Measured)
 
 
-READS: Final = frozenset((Get, List, Renew, Summarize, Measure))
+READS: Final = frozenset((Get, List, ListPlans, Renew, Summarize, Measure))
 """The operations that change nothing."""
 
 

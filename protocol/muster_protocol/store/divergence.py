@@ -35,7 +35,13 @@ from muster_protocol.base.wire.raft import Voter
 from muster_protocol.types import NodeId
 
 FINGERPRINT_BYTES: Final = 16
-_MODULUS: Final = 1 << (8 * FINGERPRINT_BYTES)
+MODULUS: Final = 1 << (8 * FINGERPRINT_BYTES)
+
+
+def hash_of(item: object, name: str = "") -> int:
+    """The hash of one item. `name`: for an item that does not contain its own."""
+    digest = blake2b(encode([name, item]), digest_size=FINGERPRINT_BYTES).digest()
+    return int.from_bytes(digest, "big")
 
 
 class Hashes:
@@ -59,22 +65,15 @@ class Hashes:
             if item is None:
                 hashes.pop(name, None)
                 continue
-            data = encode([name if self._named else "", item])
-            digest = blake2b(data, digest_size=FINGERPRINT_BYTES).digest()
-            hashed = int.from_bytes(digest, "big")
+            hashed = hash_of(item, name if self._named else "")
             hashes[name] = hashed
             total += hashed
-        self.sum = total % _MODULUS
-
-    def remove(self, names: Iterable[str]) -> None:
-        """Drop the hashes of removed items, which is faster than `renew`."""
-        hashes = self._hashes
-        self.sum = (self.sum - sum(hashes.pop(name, 0) for name in names)) % _MODULUS
+        self.sum = total % MODULUS
 
 
-def fingerprint(tables: Iterable[Hashes], counters: Iterable[int]) -> bytes:
-    """The fingerprint of all tables and of the state's counters."""
-    total = sum(table.sum for table in tables) % _MODULUS
+def fingerprint(sums: Iterable[int], counters: Iterable[int]) -> bytes:
+    """The fingerprint of the tables' sums and of the state's counters."""
+    total = sum(sums) % MODULUS
     state = encode([total.to_bytes(FINGERPRINT_BYTES, "big"), *counters])
     return blake2b(state, digest_size=FINGERPRINT_BYTES).digest()
 

@@ -1,8 +1,7 @@
 """Counts the space that each program's agents take in the store, and keeps their quotas.
 
-The counters are derived from the entries: the registry updates them with each change, and rebuilds
-them from a snapshot. So they are in neither the snapshot nor the fingerprint. With them, no listing
-and no quota has to read an agent's entries.
+The counters are derived from the entries, and are not part of the fingerprint. With them, neither a
+quota nor the scheduler has to read an agent's data.
 
 A quota is a field of the program's record, so it changes in the same commit as the declaration.
 It counts states and entries as the store's own limit does, and has a reserve for the same reasons
@@ -11,15 +10,12 @@ It counts states and entries as the store's own limit does, and has a reserve fo
 
 from __future__ import annotations
 
-import bisect
-from collections.abc import Mapping, Sequence
 from typing import Final
 
 import msgspec
 
 from muster_protocol.base.wire.framing import Decoder, encode
 from muster_protocol.errors import RemoteError
-from muster_protocol.limits import STORE_BYTES_MAX, STORE_KEYS_MAX
 from muster_protocol.store.commands import AgentSummary, KeyValue
 
 STATES: Final = "\0states/"
@@ -30,8 +26,12 @@ PROGRAMS: Final = "\0programs/"
 ENTRY_BYTES: Final = 64
 """The size that an entry adds to its key and value: revisions, lengths and time, encoded."""
 
-QUOTA_BYTES_PER_KEY: Final = STORE_BYTES_MAX // STORE_KEYS_MAX
-"""A quota grants the same fraction of the store's keys as of its bytes."""
+CODES_MAX: Final = 64
+CODE_LENGTH_MAX: Final = 128
+"""A process can save any text as its code. These bound the counters of one program."""
+
+_ANY_CODE: Final = "?"
+"""Counts the states whose code is unreadable, or has no counter of its own."""
 
 _NO_TIMERS: Final = encode(())
 
@@ -51,109 +51,108 @@ class _StateHead(msgspec.Struct, frozen=True, array_like=True):
     timers: msgspec.Raw = msgspec.field(default_factory=lambda: msgspec.Raw(_NO_TIMERS))
 
 
+class _StateCode(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    epoch: int
+    code: str
+
+
+_CODES: Final[Decoder[_StateCode]] = Decoder(_StateCode)
 _QUOTAS: Final[Decoder[_Quota]] = Decoder(_Quota)
 _HEADS: Final[Decoder[_StateHead]] = Decoder(_StateHead)
 
 
-class _Total(msgspec.Struct, gc=False):
-    keys: int = 0
-    size: int = 0
-
-
-class Usage:
+class Usage(msgspec.Struct):
     """The counters of one replica."""
 
-    def __init__(self) -> None:
-        self.programs: dict[str, int] = {}
-        """The bytes of the states and entries of each program that has any."""
-        self.quotas: dict[str, int] = {}
-        self._keys: dict[str, int] = {}
-        """The number of states and entries of each program that has any."""
-        self._entries: dict[str, _Total] = {}
-        """By the full name of each agent that has entries."""
+    programs: dict[str, int] = {}
+    """The bytes of the states and entries of each program that has any."""
+    states: dict[str, dict[str, int]] = {}
+    """For each program that has states, their number by the code that has saved them."""
+    quotas: dict[str, int] = {}
 
-    def count(self, key: str, value: bytes | None, keys: int, growth: int) -> None:
-        """Count a change of one of the cluster's own keys. `value`: None if it is deleted. `keys`,
-        `growth`: by how much the number of keys and the store's size change."""
-        if key.startswith(STATES):
-            if growth:
-                self._grow(key[len(STATES) :], keys, growth)
-        elif key.startswith(ENTRIES):
-            self._count_entries(key[len(ENTRIES) :].partition("\0")[0], keys, growth)
-        elif key.startswith(PROGRAMS):
+    def copy(self) -> Usage:
+        """Counters that do not change with these."""
+        states = {name: dict(codes) for name, codes in self.states.items()}
+        return Usage(dict(self.programs), states, dict(self.quotas))
+
+    def note_record(self, key: str, value: bytes) -> None:
+        """Note the new value of a resident key; b"" if it is deleted."""
+        if key.startswith(PROGRAMS):
             name = key[len(PROGRAMS) :]
             self.quotas.pop(name, None)
             if value and (quota := _quota_in(value)):
                 self.quotas[name] = quota
 
-    def count_sorted(self, keys: Sequence[str], values: Sequence[bytes], sign: int) -> None:
-        """Count many keys that come (`sign` 1) or go (-1), with one step for all entries of an
-        agent."""
-        start = 0
-        while start < len(keys):
-            key = keys[start]
-            end = start + 1
-            if key.startswith(ENTRIES) and (separator := key.find("\0", 1)) > 0:
-                end = bisect.bisect_left(keys, key[:separator] + "\1", start)
-            size = size_of(keys[start:end], values[start:end])
-            self.count(key, values[start] if sign > 0 else None, sign * (end - start), sign * size)
-            start = end
+    def count(self, key: str, old: KeyValue | None, new: KeyValue | None) -> None:
+        """Count a change of a paged key."""
+        if growth := (entry_size(new) if new else 0) - (entry_size(old) if old else 0):
+            self.grow(key, growth)
+        if key.startswith(STATES):
+            old_code = _code_in(old) if old else None
+            new_code = _code_in(new) if new else None
+            if old_code != new_code:
+                self._count_state(owner_of(key), old_code, new_code)
 
-    def _count_entries(self, agent: str, keys: int, growth: int) -> None:
-        total = self._entries.get(agent)
-        if total is None:
-            total = self._entries[agent] = _Total()
-        total.keys += keys
-        total.size += growth
-        if not total.keys:
-            del self._entries[agent]
-        self._grow(agent, keys, growth)
+    def grow(self, key: str, growth: int) -> None:
+        """Add bytes to the program to which a key belongs."""
+        if program := owner_of(key):
+            _add(self.programs, program, growth)
 
-    def _grow(self, agent: str, keys: int, growth: int) -> None:
-        program = agent.partition("/")[0]
-        if size := self.programs.get(program, 0) + growth:
-            self.programs[program] = size
-            if keys:
-                self._keys[program] = self._keys.get(program, 0) + keys
-        else:
-            del self.programs[program], self._keys[program]
+    def _count_state(self, program: str, old_code: str | None, new_code: str | None) -> None:
+        codes = self.states.setdefault(program, {})
+        if old_code is not None:
+            _add(codes, old_code if old_code in codes else _ANY_CODE, -1)
+        if new_code is not None:
+            _add(codes, new_code if new_code in codes or len(codes) < CODES_MAX else _ANY_CODE, 1)
+        if not codes:
+            del self.states[program]
 
-    def charged(self, program: str, keys: int = 0, growth: int = 0) -> int:
-        """How much of its quota a program uses up, with so many more keys and bytes."""
-        by_number = (self._keys.get(program, 0) + keys) * QUOTA_BYTES_PER_KEY
-        return max(by_number, self.programs.get(program, 0) + growth)
+    def has_saved(self, program: str, code: str) -> bool:
+        """Whether any agent of a program may have a state from this code (`AgentCode.identity`)."""
+        codes = self.states.get(program, {})
+        return code[:CODE_LENGTH_MAX] in codes or _ANY_CODE in codes
 
-    def may_exceed_quota(self, growths: Mapping[str, int]) -> bool:
-        """A quick test that spares nearly all saves the exact one. `growths`: by key."""
-        total = 0
-        for key, growth in growths.items():
-            if growth > 0 and (quota := self.quotas.get(name := owner_of(key))):
-                total += growth
-                if self.charged(name, len(growths), total) > quota:
-                    return True
+
+def _add(counters: dict[str, int], name: str, amount: int) -> None:
+    if total := counters.get(name, 0) + amount:
+        counters[name] = total
+    else:
+        counters.pop(name, None)
+
+
+def summary_of(state: KeyValue, entries: int = 0, entries_bytes: int = 0) -> AgentSummary:
+    """The summary of the agent with this stored state, and so many entries of this size."""
+    head = _head(state.value)
+    timers = bytes(head.timers)
+    return AgentSummary(
+        agent=state.key[len(STATES) :],
+        revision=state.revision,
+        wall=state.wall,
+        code=head.code,
+        state_bytes=len(head.state),
+        timers=b"" if timers == _NO_TIMERS else timers,
+        entries=entries,
+        stored_bytes=entry_size(state) + entries_bytes,
+    )
+
+
+def has_plans(entry: KeyValue) -> bool:
+    """Whether this is the state of an agent that must wake by itself: for a timer, or to delete a
+    state that only has replies."""
+    if not entry.key.startswith(STATES):
         return False
-
-    def summary(self, state: KeyValue) -> AgentSummary:
-        """The summary of the agent with this stored state."""
-        agent = state.key[len(STATES) :]
-        entries = self._entries.get(agent) or _Total()
-        head = _head(state.value)
-        timers = bytes(head.timers)
-        return AgentSummary(
-            agent=agent,
-            revision=state.revision,
-            wall=state.wall,
-            code=head.code,
-            state_bytes=len(head.state),
-            timers=b"" if timers == _NO_TIMERS else timers,
-            entries=entries.keys,
-            stored_bytes=size_of([state.key], [state.value]) + entries.size,
-        )
+    head = _head(entry.value)
+    return not head.state or len(head.timers) > len(_NO_TIMERS)
 
 
-def size_of(keys: Sequence[str], values: Sequence[bytes]) -> int:
-    """The bytes that these keys take of the store's limit."""
-    return len("".join(keys).encode()) + sum(map(len, values)) + ENTRY_BYTES * len(keys)
+def entry_size(entry: KeyValue) -> int:
+    """The bytes that an entry takes of the store's limit."""
+    return len(entry.key.encode()) + len(entry.value) + ENTRY_BYTES
+
+
+def is_of_one_program(prefix: str) -> bool:
+    """Whether all keys with this prefix are entries of the same program."""
+    return prefix.startswith(ENTRIES) and len(prefix) > len(ENTRIES) + len(owner_of(prefix))
 
 
 def owner_of(key: str) -> str:
@@ -179,6 +178,13 @@ def _head(value: bytes) -> _StateHead:
         return _HEADS.decode(value)
     except RemoteError:  # a process can save any bytes, and all of them then count as its state
         return _StateHead(0, "", value)
+
+
+def _code_in(state: KeyValue) -> str:
+    try:
+        return _CODES.decode(state.value).code[:CODE_LENGTH_MAX]
+    except RemoteError:
+        return _ANY_CODE
 
 
 def _quota_in(record: bytes) -> int:

@@ -45,6 +45,7 @@ REQUIRED: Final[Mapping[type, features.Feature]] = {
     commands.BulkTransaction: features.BULK_SAVES,
     commands.Purge: features.LIFE_CYCLE,
     commands.Summarize: features.LIFE_CYCLE,
+    commands.ListPlans: features.PAGES,
     commands.Measure: features.LIFE_CYCLE,
 }
 """The feature that added each operation, without those of version 0. The leader checks separately,

@@ -29,6 +29,7 @@ import msgspec
 
 from muster.base.files import AppendFile, ReadFile, storage_error
 from muster_protocol.errors import StorageError
+from muster_simulator.machines.page_database import SimPages
 
 if TYPE_CHECKING:
     import random
@@ -320,6 +321,9 @@ class SimFiles:
             self._disk.reserved.pop(name, None)
             raise self.error("reserve", name, errno.ENOSPC)
         self._disk.reserved[name] = size_bytes
+
+    def database(self, name: str) -> SimPages:
+        return SimPages(self, name)
 
     def free_bytes(self) -> int:
         self.check("inspect", "")

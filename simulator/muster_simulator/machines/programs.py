@@ -12,13 +12,11 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
-from functools import partial
 from typing import Any, Final
 
 from msgspec.structs import replace
 
 from muster.store.disaster_recovery import REVISIONS_SKIPPED
-from muster_protocol.agents.state import has_saved
 from muster_protocol.effects import Effect
 from muster_protocol.programs import exchange
 from muster_protocol.programs.reasons import Plain
@@ -161,7 +159,10 @@ class ProgramCluster(WorkerHosts):
         self.depose()
         rate = 1 + self._drift * self.rng.choice(DRIFTS)
         wall_offset_s = self.rng.uniform(-self._wall_error_s, self._wall_error_s)
-        trials = Trials(lambda: self.registry.version, partial(has_saved, self.registry.read))
+        trials = Trials(
+            lambda: self.registry.version,
+            lambda name, code: self.registry.usage.has_saved(name, code),
+        )
         images = Images(self.registry.read)
         director = Director(now=self.heap.now * rate, boot_s=BOOT_S, trials=trials, images=images)
         leader = Leader(director, self.stored(), rate, wall_offset_s, host or self.hosts[0])

@@ -60,7 +60,7 @@ class ShardExpiry:
 
     async def _check(self, ran_s: float) -> None:
         shard = self._shard
-        page = await self._store.summaries(Summarize(f"{shard.agent}/", limit=1))
+        page = await self._store.summaries(Summarize(f"{shard.agent}/", limit=1, has_sizes=False))
         if not page.agents:
             return
         marks = (await self._marks()).later(ran_s, revision=page.revision, expiry_s=self._expiry_s)
@@ -76,7 +76,8 @@ class ShardExpiry:
                 self._send(ExpireAgents(shard.agent, shard.epoch, marked, revisions))
             if not page.more:
                 return
-            page = await self._store.summaries(Summarize(f"{shard.agent}/", page.agents[-1].agent))
+            following = Summarize(f"{shard.agent}/", page.agents[-1].agent, has_sizes=False)
+            page = await self._store.summaries(following)
 
     async def _marks(self) -> IdleMarks:
         none = IdleMarks(self._node.cluster_identity.cluster)

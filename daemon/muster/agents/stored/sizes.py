@@ -14,7 +14,7 @@ from muster_protocol.control.states import ProgramUsage, UsageResult
 from muster_protocol.programs.agent_names import called_name, full_name, key_of
 from muster_protocol.programs.records import STATES, Program
 from muster_protocol.store import commands
-from muster_protocol.store.usage import Usage
+from muster_protocol.store.usage import summary_of
 
 _TIMERS: Final[Decoder[tuple[SavedTimer, ...]]] = Decoder(tuple[SavedTimer, ...])
 
@@ -54,7 +54,7 @@ async def agents(
     else:
         listed = await store.execute(commands.List(STATES + wanted.prefix, STATES + wanted.after))
         assert isinstance(listed, commands.Done), "a listing always succeeds"
-        summaries = tuple(map(Usage().summary, listed.entries))
+        summaries = tuple(map(summary_of, listed.entries))
         page = commands.Summarized(listed.revision, summaries, listed.more)
     rows = [_row(each, program, has_summaries) for each in page.agents if not each.is_blank]
     return AgentsResult(agents=rows, next=next_key(page))

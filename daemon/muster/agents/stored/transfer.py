@@ -46,7 +46,7 @@ async def export(store: AgentStore, name: str) -> AsyncGenerator[AgentPiece]:
     await store.keyed_class(name)
     after = ""
     while True:
-        page = await store.summaries(Summarize(f"{name}/", after))
+        page = await store.summaries(Summarize(f"{name}/", after, has_sizes=False))
         for summary in page.agents:
             for piece in await _read_agent(store, summary.agent):
                 yield piece

@@ -26,6 +26,7 @@ from muster.scheduler.commands.uploads import uploaded
 from muster.scheduler.commands.volume_status import larger_images
 from muster.scheduler.commands.waiting import NotDone
 from muster.store.commands.contents import Contents, listed, programs_of
+from muster.store.disk.backups import read_backup
 from muster_protocol.base.crypto.keyring import Keyring
 from muster_protocol.errors import LocalError, StorageCorrupt, UsageError
 from muster_protocol.limits import TRANSACTION_BYTES_MAX, TRANSACTION_MAX
@@ -47,8 +48,8 @@ from muster_protocol.programs.records import (
     secret_key,
 )
 from muster_protocol.scheduler.secret_files import contents
-from muster_protocol.scheduler.stored import items
 from muster_protocol.store.commands import Done, Get
+from muster_protocol.store.slices import entries_of_backup
 from muster_protocol.volumes.import_hosts import choose_host
 
 if TYPE_CHECKING:
@@ -221,9 +222,9 @@ class _Restore:
         """A program's records below a prefix, in groups that fit one transaction."""
         batch: dict[str, bytes] = {}
         size_bytes = 0
-        for item in items(self._state.read, prefix + name):
+        for item in entries_of_backup(read_backup(self._backup / m.STORE).slices):
             key = item.key.removeprefix(prefix)
-            if program_of_key(key) != name:
+            if not item.key.startswith(prefix) or program_of_key(key) != name:
                 continue
             batch[key] = item.value
             size_bytes += len(key.encode()) + len(item.value)

@@ -37,6 +37,8 @@ from muster_protocol.programs.records import SECRETS, Program
 from muster_protocol.programs.rules.paths import container_mounts
 from muster_protocol.scheduler.secret_files import sealed_with
 from muster_protocol.scheduler.stored import StoredReader, items
+from muster_protocol.store.commands import KeyValue
+from muster_protocol.store.pages import PAGED
 from muster_protocol.units import short_size
 
 if TYPE_CHECKING:
@@ -257,11 +259,15 @@ def check(backup: Path) -> m.Manifest:
 
 
 def read_store(backup: Path, manifest: m.Manifest) -> Registry:
-    """The state of the store in a backup. Errors: StorageCorrupt, ReleaseTooOld, OSError."""
+    """The cluster's own records in a backup. Errors: StorageCorrupt, ReleaseTooOld, OSError."""
 
     for _ in m.verified(backup / m.STORE, manifest.store):
         pass
-    return state_of(read_backup(backup / m.STORE))
+    return state_of(read_backup(backup / m.STORE), keeps=_is_record)
+
+
+def _is_record(entry: KeyValue) -> bool:
+    return entry.key.startswith("\0") and not entry.key.startswith(PAGED)
 
 
 # --- output ---------------------------------------------------------------------------------------

@@ -46,7 +46,13 @@ if TYPE_CHECKING:
     )
     from muster_protocol.control.programs import FencesResult
     from muster_protocol.control.routes import RoutesResult
-    from muster_protocol.control.store import BackupItem, PartitionResult, RaftResult, VotesResult
+    from muster_protocol.control.store import (
+        BackupItem,
+        LimitResult,
+        PartitionResult,
+        RaftResult,
+        VotesResult,
+    )
     from muster_protocol.control.topology import TopologyResult
     from muster_protocol.control.variables import VariablesResult
 
@@ -417,6 +423,11 @@ class AsyncRequests:
     async def partition(self) -> PartitionResult:
         """Report which voters this node reaches, and whether they form a quorum."""
         return await self._client.call("partition")
+
+    async def store_limit(self, limit_bytes: int | None = None) -> LimitResult:
+        """Return the size and the limit of the store. `limit_bytes` sets the limit first, to
+        between 256 MiB and 8 GiB."""
+        return await self._client.call("store.limit", limit_bytes=limit_bytes)
 
     def backup(self, *, stale: bool = False) -> AsyncIterator[BackupItem]:
         """Iterate over a backup of the store: a header, slices, and their number. `muster store

@@ -135,7 +135,7 @@ GROUPS = {
             "show the sources of peer discovery and what they found",
         ),
         "raft": ("store.raft", "show the Raft leader and voters, change them or recover quorum"),
-        "store": ("store.store", "back up, restore or verify only the key-value store"),
+        "store": ("store.store", "back up, restore or verify the store, or set its limit"),
         "bootstrap": ("store.raft", "reset a cluster creation that is stuck"),
         "components": ("node.node", "list the daemon's internal components (old name: agents)"),
     },

@@ -76,7 +76,7 @@ def status_of(node: HealthHandlerContext) -> StatusResult:
         leader_name=names.get(leader, "") if leader else "",
         term=store.term if store is not None else 0,
         commit_index=voter.journal.commit_index if voter is not None else 0,
-        applied_index=voter.core.applied_index if voter is not None else 0,
+        applied_index=voter.applied_index if voter is not None else 0,
         standing=standing.value,
         agents_running=sum(child.state is HostState.RUNNING for child in supervised),
         agents_total=len(supervised),

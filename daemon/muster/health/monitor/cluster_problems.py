@@ -20,6 +20,7 @@ from muster.store.requests import NO_VOTER_REACHED
 from muster_protocol.base.wire.membership import PRESENT, MemberState
 from muster_protocol.health.problems import QUORUM
 from muster_protocol.health.signs import nearly_full
+from muster_protocol.limits import STORE_BYTES_MAX, STORE_LIMIT_BYTES_MAX
 from muster_protocol.store import reserve
 from muster_protocol.store.quorum import Standing
 from muster_protocol.types import Severity
@@ -307,15 +308,16 @@ def leader_problems(node: HealthContext) -> Iterator[Problem]:
         )
         yield make_problem(node, "witness", text, "muster raft", host="")
     registry = store.voter.replica.registry
-    usage = registry.used_bytes, registry.store_bytes_max
     for name, quota in sorted(registry.usage.quotas.items()):
-        used = registry.usage.charged(name)
+        used = registry.usage.programs.get(name, 0)
         if text := nearly_full({f"the quota of {name}": (used, quota)}):
             fix = "delete some of its data, or raise its --quota: muster state list"
             severity = Severity.ERROR if used >= QUOTA_FULL * quota else Severity.WARNING
             yield make_problem(node, f"quota:{name}", text, fix, host="", severity=severity)
     fix = "delete what nobody needs: muster state list, then state reset, rm or kv del"
-    if reserve.is_full(*usage):
+    if registry.paged.size > STORE_BYTES_MAX and registry.store_bytes_max < STORE_LIMIT_BYTES_MAX:
+        fix += "; or raise muster store limit"
+    if any(reserve.is_full(*each) for each in registry.limits.values()):
         yield make_problem(node, "store", reserve.FULL, fix, host="")
-    elif text := nearly_full({"the store of all keys and agents": usage}):
+    elif text := nearly_full(registry.limits):
         yield make_problem(node, "store", text, fix, host="", severity=Severity.WARNING)

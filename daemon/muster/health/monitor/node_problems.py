@@ -12,6 +12,7 @@ from muster.health.doctor.peer_findings import REFUSALS
 from muster.health.monitor.own_lease import ignored_time
 from muster.membership.other_clusters import latest_contact
 from muster.runtime.host import HostState
+from muster.store.paging.problems import page_problems
 from muster_protocol.base.wire.membership import MemberState
 from muster_protocol.health.cluster_health import IDENTITY
 from muster_protocol.health.problem_list import broken
@@ -123,6 +124,9 @@ def _of_journal(node: HealthContext) -> Iterator[Problem]:
     if store is not None and store.is_disk_hanging(node.clock.now()):
         text = f"the disk of {node.name} hangs: it has taken no write for over {DISK_HANG_S:g} s"
         yield make_problem(node, "sync", text, NEXT_STEPS["sync"].format(node=node.name))
+    elif store is not None and store.voter is not None:
+        for each in page_problems(store.voter.pager, node.name, node.disk_space.free_bytes):
+            yield make_problem(node, each.key, each.text, each.fix, severity=each.severity)
 
 
 def _of_failover(node: HealthContext) -> Iterator[Problem]:

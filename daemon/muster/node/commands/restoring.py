@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from muster.backups.commands import manifest as m
-from muster.backups.commands.founding import found_cluster, read_parts, restored_cluster
+from muster.backups.commands.founding import found_cluster, read_shared, restored_cluster
 from muster.backups.commands.one_program import restore_one
 from muster.backups.commands.restore_programs import restore_programs
 from muster.backups.commands.saving import check, read_store
@@ -38,6 +38,7 @@ from muster.scheduler.commands.table_text import entries
 from muster.store.commands.contents import counted, listed, programs_of
 from muster.store.commands.recovery import opened_state
 from muster.store.commands.store import present_cluster
+from muster.store.disk.backups import opened_backup
 from muster.store.disk.superblock import SUPERBLOCK_NAME
 from muster_protocol.base.crypto.keyring import SECRET_BYTES, InsecureKeys, Keyring
 from muster_protocol.errors import LocalError, UsageError
@@ -254,14 +255,14 @@ def _restore_state(
 
     # Read all as this user: the owner of the state directory may see less.
     machine = read_machine_id()
-    store, shared = read_parts(backup, manifest)
+    shared = read_shared(backup, manifest)
     node.stop()
     node.state.mkdir(mode=0o700, parents=True, exist_ok=True)
-    with opened_state(node.state) as files:
+    with opened_backup(backup / m.STORE) as store, opened_state(node.state) as files:
         former = present_cluster(files, node.state)
         if cluster := restored_cluster(files, manifest.store.sha256):
             return cluster
         question = f"This node leaves its cluster {former[:8]}, and sets its state aside. Go on?"
         if former and not args.yes and not context.is_confirmed(question):
             return ""
-        return found_cluster(files, store, shared, machine=machine)
+        return found_cluster(files, store, shared, backup_id=manifest.store.sha256, machine=machine)

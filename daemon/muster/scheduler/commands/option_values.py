@@ -11,14 +11,13 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from muster.control.cli.parser import UNITS_S, count, pair, seconds
+from muster.control.cli.sizes import UNITS, size
 from muster_protocol.errors import UsageError
 from muster_protocol.programs.records import GPU, REPLICAS_MAX, Artifact, Health, Route
 from muster_protocol.types import MAIL_ADDRESS
 
 if TYPE_CHECKING:
     from muster_protocol.programs.ports import Published
-
-UNITS: Final = {"K": 2**10, "M": 2**20, "G": 2**30, "T": 2**40}
 
 HEALTH_TARGET: Final = r"\S+:\S*|[0-9]+|https?|tcp"
 """Matches a text that a user means as a URL or a port, also a malformed one."""
@@ -39,15 +38,6 @@ def mail_address(text: str) -> str:
     if re.fullmatch(MAIL_ADDRESS, text) is None:
         raise ArgumentTypeError(f"{text!r} is no e-mail address such as ops@example.org")
     return text
-
-
-def size(text: str) -> int:
-    """Bytes: `512K`, `200M`, `1.5 GiB`. Without a unit, `200` would be 200 bytes. 0 would mean that
-    there is no limit."""
-    match = re.fullmatch(r"([0-9]+(?:\.[0-9]+)?) ?([KMGT])(?:I?B)?", text.upper())
-    if match is None or not float(match[1]):
-        raise ArgumentTypeError(f"{text!r} is no size such as 200M or 1.5G")
-    return int(float(match[1]) * UNITS[match[2]])
 
 
 def time_or_zero(text: str) -> float:

@@ -97,17 +97,6 @@ def outline_of(backup: Backup) -> tuple[Registry, Contents]:
     return records, _contents(records, tally)
 
 
-def contents_of(state: Registry) -> Contents:
-    """Count what a state of the store has."""
-    from muster.store.commands.tally import Tally
-    from muster_protocol.scheduler.stored import items
-
-    tally = Tally()
-    for item in items(state.read, ""):
-        tally.count(item)
-    return _contents(state, tally)
-
-
 def _contents(state: Registry, tally: Tally) -> Contents:
     from muster_protocol.programs.agent_names import program_of_key
     from muster_protocol.programs.records import SECRETS

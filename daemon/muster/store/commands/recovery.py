@@ -407,7 +407,8 @@ def _load_program() -> None:
     """Import now the modules that are needed later, when this process runs as the directory's
     owner. That user may be unable to read a program that root has installed for itself (with pipx,
     or as a checkout below /root)."""
-    for module in ("muster.store.disaster_recovery", "rich.console", "rich.table"):
+    own = ("muster.store.disaster_recovery", "muster.base.sqlite_pages")
+    for module in (*own, "rich.console", "rich.table"):
         importlib.import_module(module)
 
 

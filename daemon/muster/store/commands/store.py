@@ -1,13 +1,12 @@
 """`muster store`: writes, checks and restores backups of the store, and checks a state directory.
 
-A running daemon makes the backup. The other verbs work on files only, and a state directory must
-not be in use by a daemon.
+A running daemon makes the backup, and sets the limit. The other verbs work on files only, and a
+state directory must not be in use by a daemon.
 """
 
 from __future__ import annotations
 
 import datetime
-import hashlib
 from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -17,8 +16,9 @@ import msgspec
 from muster.control.cli.context import Command, Context, Exit
 from muster.control.cli.parser import Parser, Verbs
 from muster.control.cli.render import Block, Styled
+from muster.control.cli.sizes import size
 from muster.store.commands import recovery
-from muster.store.commands.contents import Contents, contents_of, counted, outline_of
+from muster.store.commands.contents import Contents, counted, outline_of
 from muster_protocol.errors import LocalError, UsageError
 from muster_protocol.units import short_size
 
@@ -27,13 +27,14 @@ if TYPE_CHECKING:
 
     from muster.base.files import Files
     from muster.store.disk.backups import Backup
-    from muster_protocol.control.store import BackupHeader, BackupItem
+    from muster_protocol.control.store import BackupHeader, BackupItem, LimitResult
 
 EXAMPLES = """
 muster store backup /var/backups/muster.backup     # while the daemon runs
 muster store check /var/backups/muster.backup      # is it complete, and what is in it?
 muster store check                                 # the state directory of a stopped node
 muster store restore /var/backups/muster.backup    # create a new cluster on this stopped node
+muster store limit 4GiB                            # more space for the data of agents
 """
 
 RESTORE_HELP = """
@@ -122,11 +123,18 @@ def arguments(parser: Parser) -> None:
     restore.add_argument("file", metavar="FILE")
     restore.add_argument("--yes", action="store_true", help="do not ask for confirmation")
     recovery.add_state_options(restore)
+    limit = verbs.add("limit", "show or set how much the store may hold")
+    limit.add_argument("size", metavar="SIZE", type=size, nargs="?", help="256MiB to 8GiB")
 
 
 def run(args: argparse.Namespace, context: Context) -> int:
-    {"backup": _backup, "check": _check, "restore": _restore}[args.verb](args, context)
+    verbs = {"backup": _backup, "check": _check, "restore": _restore, "limit": _limit}
+    verbs[args.verb](args, context)
     return Exit.OK
+
+
+def _limit(args: argparse.Namespace, context: Context) -> None:
+    context.show(context.client.admin.store_limit(limit_bytes=args.size), _limit_view)
 
 
 # --- taking one -----------------------------------------------------------------------------------
@@ -211,11 +219,9 @@ def _check(args: argparse.Namespace, context: Context) -> None:
     directory, _ = recovery.state_directory_and_name(args, context)
     with recovery.initialized_state(directory) as files:
         stored = recovery.stored_voter(files)
+        digest = stored.registry.digest()  # this reads and verifies all pages
     journal = stored.journal
     registry = stored.registry
-    digest = hashlib.sha256()
-    for part in registry.capture().slices():
-        digest.update(part)
     result = StateResult(
         directory=str(directory),
         node=stored.superblock.node,
@@ -226,7 +232,7 @@ def _check(args: argparse.Namespace, context: Context) -> None:
         last_index=journal.last_index,
         term=journal.current_term,
         snapshot_index=journal.manifest.last.index if journal.manifest is not None else 0,
-        digest=digest.hexdigest(),
+        digest=digest,
     )
     context.show(result, _state_view)
 
@@ -238,14 +244,18 @@ def _check_backup(path: Path, context: Context) -> None:
 
 
 def _restore(args: argparse.Namespace, context: Context) -> None:
+    from muster.store.disk.backups import opened_backup
+
+    with opened_backup(Path(args.file)) as backup:
+        _restore_from(backup, args, context)
+
+
+def _restore_from(backup: Backup, args: argparse.Namespace, context: Context) -> None:
     from muster.base.identity import load_or_create, read_machine_id
     from muster.base.world import SystemEntropy
-    from muster.store.disaster_recovery import restore, state_of
-    from muster.store.disk.backups import read_backup
+    from muster.store.disaster_recovery import restore
 
-    backup = read_backup(Path(args.file))
-    state = state_of(backup)  # the directory's owner may be unable to read the file
-    contents = contents_of(state)
+    _, contents = outline_of(backup)
     directory, _ = recovery.state_directory_and_name(args, context)
     machine = read_machine_id()  # before we are the directory's owner, who may see less than root
     if not directory.is_dir():
@@ -258,7 +268,7 @@ def _restore(args: argparse.Namespace, context: Context) -> None:
             _ask(directory, former, context)
         entropy = SystemEntropy()
         identity, _ = load_or_create(files, entropy, machine=machine)
-        new, revision = restore(files, identity.node_id, backup, entropy, state=state)
+        new, revision = restore(files, identity.node_id, backup, entropy)
     result = RestoreResult(
         directory=str(directory),
         node=new.node,
@@ -302,6 +312,15 @@ def _ask(directory: Path, cluster: str, context: Context) -> None:
 
 
 # --- output ---------------------------------------------------------------------------------------
+
+
+def _limit_view(result: LimitResult) -> list[Block]:
+    """The limit, and the disk space for a full store and a second copy during a repair."""
+    disk = short_size(result.limit_bytes * 5 // 2)
+    return [
+        f"the store has {short_size(result.store_bytes)} of {short_size(result.limit_bytes)}",
+        f"when it is full, each voter needs {disk} of disk space for it",
+    ]
 
 
 def _written_view(result: BackupResult) -> list[Block]:

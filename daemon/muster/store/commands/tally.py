@@ -10,6 +10,7 @@ from muster_protocol.errors import RemoteError
 from muster_protocol.programs.agent_names import program_of_key
 from muster_protocol.programs.records import ENTRIES, STATES
 from muster_protocol.store.commands import KeyValue
+from muster_protocol.store.pages import PAGED
 
 
 class Tally:
@@ -30,7 +31,7 @@ class Tally:
             self.agents += 1
             self.planned[program_of_key(item.key.removeprefix(STATES))] += _plans(item.value)
         elif item.key.startswith("\0"):
-            return False
+            return item.key.startswith(PAGED)
         else:
             self.keys += 1
         return True

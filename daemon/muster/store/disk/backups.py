@@ -11,6 +11,7 @@ values, and the last replies to clients' sessions. It holds no log, votes, ident
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import os
 from collections.abc import Iterable, Iterator
@@ -23,6 +24,7 @@ from muster.base.atomic_files import replacing
 from muster.base.records import encode_record, stream_records
 from muster_protocol.base.wire.framing import Decoder, encode
 from muster_protocol.errors import LocalError, RemoteError, StorageCorrupt
+from muster_protocol.limits import STORE_LIMIT_BYTES_MAX
 from muster_protocol.types import HexId, UInt
 
 BACKUP_FORMAT: Final = 1
@@ -30,7 +32,7 @@ HEADER: Final = 0x50
 SLICE: Final = 0x51
 END: Final = 0x52
 
-BACKUP_BYTES_MAX: Final = 2 * 1024 * 1024 * 1024
+BACKUP_BYTES_MAX: Final = 4 * STORE_LIMIT_BYTES_MAX
 """Far larger than any store. It keeps `read_backup` from reading some other huge file."""
 
 
@@ -145,10 +147,11 @@ class _Slices(msgspec.Struct, frozen=True):
 
     path: Path
     sha256: bytes
+    file: BinaryIO | None = None
 
     def __iter__(self) -> Iterator[bytes]:
         digest = hashlib.sha256()
-        for kind, payload in _records(self.path):
+        for kind, payload in _records(self.path, self.file):
             if kind == SLICE:
                 digest.update(payload)
                 yield payload
@@ -156,8 +159,18 @@ class _Slices(msgspec.Struct, frozen=True):
             raise StorageCorrupt(f"{self.path}: has changed while it was read")
 
 
-def _records(path: Path) -> Iterator[tuple[int, bytes]]:
+@contextlib.contextmanager
+def opened_backup(path: Path) -> Iterator[Backup]:
+    """Verify a backup, and keep it readable during a block in which this process may become
+    another user. Blocks. Errors: StorageCorrupt, OSError."""
+    backup = read_backup(path)
     with path.open("rb") as file:
+        slices = _Slices(path, bytes.fromhex(backup.sha256), file)
+        yield msgspec.structs.replace(backup, slices=slices)
+
+
+def _records(path: Path, opened: BinaryIO | None = None) -> Iterator[tuple[int, bytes]]:
+    with contextlib.nullcontext(opened) if opened else path.open("rb") as file:
         yield from stream_records(
             lambda offset, size: os.pread(file.fileno(), size, offset),
             lambda offset: _invalid(path, offset),

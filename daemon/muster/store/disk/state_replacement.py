@@ -6,7 +6,7 @@ crash between writing the two would leave files that do not fit together. So the
 three steps:
 
 1. `Staged` writes the new files durably under names that nothing reads: each name ends in
-   `.life-<new generation>`.
+   `.life-<new generation>`. The agents' database has the generation in its real name.
 2. `activate` replaces the superblock. This is the commit point.
 3. `finish_replacement` moves the old files aside and gives the new ones their real names. It runs
    right after step 2, and again at every start, in case a crash came between. If step 2 never
@@ -30,8 +30,10 @@ from typing import Annotated, Final
 import msgspec
 
 from muster.base.files import TEMPORARY, AppendFile, Files, ReadFile, write_atomically
+from muster.base.page_database import PageDatabase
 from muster.base.records import encode_record, scan_records
 from muster.store.disk.journal import is_segment
+from muster.store.disk.page_files import database_name, is_page_file
 from muster.store.disk.superblock import (
     SUPERBLOCK_NAME,
     Superblock,
@@ -105,7 +107,7 @@ class Staged:
     def abandon(self) -> None:
         """Remove the staged files: the replacement does not happen."""
         for name in self._files.names():
-            if name.endswith(self._suffix):
+            if name.endswith(self._suffix) or name.startswith(database_name(self._generation)):
                 self._files.remove(name)
         self._files.remove(_aside(self._generation, SUPERBLOCK_NAME))
 
@@ -138,6 +140,9 @@ class Staged:
 
     def reserve(self, name: str, size_bytes: int) -> None:
         self._files.reserve(name, size_bytes)
+
+    def database(self, name: str) -> PageDatabase:
+        return self._files.database(name)
 
     def free_bytes(self) -> int:
         return self._files.free_bytes()
@@ -185,7 +190,8 @@ def _remove_unfinished(files: Files) -> None:
     and a snapshot may take hundreds of megabytes. Names that begin with a dot stay: somebody may be
     writing a backup into this directory right now."""
     for name in files.names():
-        if is_incoming(name) or (name.endswith(TEMPORARY) and not name.startswith(".")):
+        is_temporary = TEMPORARY in name if is_page_file(name) else name.endswith(TEMPORARY)
+        if is_incoming(name) or (is_temporary and not name.startswith(".")):
             files.remove(name)
 
 
@@ -207,7 +213,9 @@ def _finish_activation(files: Files, superblock: Superblock) -> None:
         files.rename(name, name.removesuffix(suffix))
     abandoned = [name for name in files.names() if _SUFFIX in name and name not in staged]
     for name in abandoned:
-        files.remove(_aside(name.partition(_SUFFIX)[2], SUPERBLOCK_NAME))
+        generation = name.partition(_SUFFIX)[2]
+        files.remove(_aside(generation, SUPERBLOCK_NAME))
+        files.remove(database_name(generation))
         files.remove(name)
     if staged or abandoned:
         files.sync_directory()
@@ -287,7 +295,8 @@ def _put_aside(files: Files, token: str) -> None:
     _rename_aside(files, FOUNDING_NAME, token)
     _rename_aside(files, WITNESS_NAME, token)  # its promises belonged to the old cluster
     for name in files.names():
-        if is_segment(name) or is_snapshot(name):
+        is_old_database = is_page_file(name) and not name.startswith(database_name(token))
+        if is_segment(name) or is_snapshot(name) or is_old_database:
             _rename_aside(files, name, token)
 
 

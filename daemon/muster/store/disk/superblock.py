@@ -28,6 +28,8 @@ from muster_protocol.types import ClusterId, HexId, NodeId, UInt
 SUPERBLOCK_NAME: Final = "superblock"
 SUPERBLOCK_FORMAT: Final = 2
 """Format 2 added the key of the journal's marks."""
+PAGED_FORMAT: Final = 3
+"""The same fields, in a directory that has a database (`page_files`)."""
 MARK_KEY_BYTES: Final = 16
 _KIND: Final = 0x10
 
@@ -75,10 +77,10 @@ def read_superblock(files: Files) -> Superblock | None:
         block = _DECODER.decode(payload)
     except (IndexError, RemoteError) as error:
         raise StorageCorrupt(f"{path}: not a superblock") from error
-    if kind != _KIND or block.format != SUPERBLOCK_FORMAT:
+    if kind != _KIND or block.format not in (SUPERBLOCK_FORMAT, PAGED_FORMAT):
         raise StorageCorrupt(
             f"{path}: the superblock has format {block.format}, but this release reads "
-            f"only {SUPERBLOCK_FORMAT}"
+            f"only {SUPERBLOCK_FORMAT} and {PAGED_FORMAT}"
         )
     return block
 
@@ -177,6 +179,13 @@ class SnapshotStore:
             self.discard_received()
         with contextlib.closing(self._files.append(_FETCHED)) as handle:
             handle.write(piece)
+
+    def received_slices(self) -> Iterator[bytes]:
+        """The slices that `receive` has written. Errors: RemoteError, StorageError."""
+        try:
+            yield from (payload for _, payload in self._records(_FETCHED))
+        except StorageCorrupt as error:
+            raise RemoteError("snapshot", "the snapshot's data is damaged") from error
 
     def discard_received(self) -> None:
         """Free the space of the pieces that `receive` has written."""

@@ -35,7 +35,7 @@ from muster_protocol.limits import VALUE_BYTES_MAX
 from muster_protocol.programs.records import LAST
 from muster_protocol.store import commands
 from muster_protocol.store.history import Compacted, Page, WatchKeys
-from muster_protocol.store.registry import Captured
+from muster_protocol.store.slices import Captured
 
 CATCH_UP_POLL_INTERVAL_S: Final = 0.02
 """How often a backup checks whether this node has caught up with the quorum."""
@@ -215,12 +215,14 @@ class StoreHandlers(Handlers[StoreAccess]):
         captured = state.capture()
         del state  # a slow client must not keep a state in memory that a snapshot has replaced
         self._audit.command(caller, "store backup", {"revision": captured.revision})
-        yield p.BackupItem(header=self._backup_header(captured, electorate))
+        pages = voter.pager.stored
+        slices = captured.slices()
         count = 0
-        for part in captured.slices():
-            count += 1
-            yield p.BackupItem(slice=part)
-            await self._clock.sleep(0)
+        with pages.pinned(captured.pages.names):
+            yield p.BackupItem(header=self._backup_header(captured, electorate))
+            while part := await pages.run_for_client(lambda: next(slices, b"")):
+                count += 1
+                yield p.BackupItem(slice=part)
         yield p.BackupItem(slices=count)
 
     def _backup_header(self, captured: Captured, electorate: Configuration) -> p.BackupHeader:

@@ -129,7 +129,7 @@ def raft_result(
         last_index=voter.journal.last_index,
         durable_index=voter.journal.durable_index,
         commit_index=voter.journal.commit_index,
-        applied_index=voter.core.applied_index,
+        applied_index=voter.applied_index,
         revision=voter.replica.registry.revision,
         keys=len(voter.replica.registry),
         state_fingerprint=voter.replica.registry.fingerprint().hex(),

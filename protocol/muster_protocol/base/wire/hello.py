@@ -65,6 +65,8 @@ class Purpose(enum.StrEnum):
     """The changes of the store, from a voter (`store.history`)."""
     SNAPSHOT = "snapshot"
     """The data of a snapshot, in chunks."""
+    PAGES = "pages"
+    """Pages of agents' data, for a voter that lacks them (`store.page_messages`)."""
     BOOTSTRAP = "bootstrap"
     """Bootstrap of a new cluster, which happens once."""
     ENLIST = "enlist"

@@ -68,7 +68,8 @@ NEEDS = {
         agents.call bootstrap.reset config config.reload monitor debug.flight alerts.test
         alerts.silence backup.store backup.shared backup.origin volumes.import volumes.piece
         programs.rehome programs.resume hosts.drain hosts.undrain hosts.confirm raft.transfer
-        raft.voters raft.add raft.remove store.backup access.list access.grant access.revoke
+        raft.voters raft.add raft.remove store.backup store.limit
+        access.list access.grant access.revoke
         access.certificate tokens.create tokens.revoke tokens.reset failover.pause failover.resume
         restore.begin restore.states restore.finish volumes.restore blobs.verify
         postgres.await-backup postgres.found""",

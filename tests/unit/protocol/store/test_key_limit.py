@@ -8,7 +8,7 @@ from muster_protocol.store.registry import Registry
 
 @pytest.mark.parametrize("version", [6, 7])
 def test_too_many_keys_fill_the_store_from_version_7_on(monkeypatch, version):
-    monkeypatch.setattr("muster_protocol.store.registry.STORE_KEYS_MAX", 100)
+    monkeypatch.setattr("muster_protocol.store.capacity.STORE_KEYS_MAX", 100)
     store = Registry()
     store.version = version
 
@@ -18,6 +18,6 @@ def test_too_many_keys_fill_the_store_from_version_7_on(monkeypatch, version):
     results = [apply(Put(f"k{number}", b"")) for number in range(101)]
     assert len(store) == (100 if version == 7 else 101)
     if version == 7:
-        assert "limit 100 keys" in results[-1].reason
+        assert "or 100 keys" in results[-1].reason
     for allowed in (Delete("k0"), Put("new", b""), Put("\0places/web", b"")):
         assert isinstance(apply(allowed), Done)

@@ -32,13 +32,10 @@ from muster_protocol.store.commands import (
     checked_command,
     is_read,
 )
-from muster_protocol.store.registry import (
-    ENTRY_BYTES,
-    PAGE_BYTES_MAX,
-    SESSIONS_MAX,
-    SLICE_BYTES,
-    Registry,
-)
+from muster_protocol.store.registry import SESSIONS_MAX, Registry
+from muster_protocol.store.slices import SLICE_BYTES
+from muster_protocol.store.tables import PAGE_BYTES_MAX
+from muster_protocol.store.usage import ENTRY_BYTES
 
 
 class Client:

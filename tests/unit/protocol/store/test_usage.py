@@ -93,12 +93,6 @@ def test_a_quota_refuses_new_data_of_its_program_alone():
     assert store.takes(save(ANNA, 17_000))
 
 
-def test_tiny_entries_cannot_take_more_than_their_share_of_the_keys():
-    store = Store()
-    store.limit(10 * 268)
-    assert sum(store.takes(c.Put(entries_of(ANNA) + str(n), b"1")) for n in range(20)) == 10
-
-
 def test_far_beyond_its_quota_a_program_can_delete_compact_and_migrate():
     store = Store()
     prefix = entries_of(ANNA)

@@ -47,7 +47,13 @@ if TYPE_CHECKING:
     )
     from muster_protocol.control.programs import FencesResult
     from muster_protocol.control.routes import RoutesResult
-    from muster_protocol.control.store import BackupItem, PartitionResult, RaftResult, VotesResult
+    from muster_protocol.control.store import (
+        BackupItem,
+        LimitResult,
+        PartitionResult,
+        RaftResult,
+        VotesResult,
+    )
     from muster_protocol.control.topology import TopologyResult
     from muster_protocol.control.variables import VariablesResult
 
@@ -166,9 +172,7 @@ class Requests:
         only: Sequence[str] = (),
     ) -> DoneResult:
         """Give a user or a group a role on all hosts. `only` limits it to name patterns."""
-        return self._client.call(
-            "access.grant", name=name, role=role, kind=kind, only=list(only)
-        )
+        return self._client.call("access.grant", name=name, role=role, kind=kind, only=list(only))
 
     def revoke(
         self,
@@ -180,9 +184,7 @@ class Requests:
     ) -> DoneResult:
         """Revoke the grants of a user or a group: all, or those with `role` or a pattern of
         `only`."""
-        return self._client.call(
-            "access.revoke", name=name, kind=kind, role=role, only=list(only)
-        )
+        return self._client.call("access.revoke", name=name, kind=kind, role=role, only=list(only))
 
     def create_token(
         self,
@@ -265,9 +267,7 @@ class Requests:
         """Retain a snapshot of a program's btrfs volume as it is now."""
         return self._client.call("volumes.retain", name=name)
 
-    def snapshot_files(
-        self, name: str, snapshot: str, path: str
-    ) -> Iterator[SnapshotFilesItem]:
+    def snapshot_files(self, name: str, snapshot: str, path: str) -> Iterator[SnapshotFilesItem]:
         """Iterate over the entries of a directory in a retained snapshot. No link is followed."""
         return self._client._items("volumes.files", name=name, snapshot=snapshot, path=path)
 
@@ -357,9 +357,7 @@ class Requests:
     ) -> HistoryResult:
         """Return up to `points` values of each of these vital signs on each host, over the past
         `last_s` seconds."""
-        return self._client.call(
-            "health.history", signs=list(signs), last_s=last_s, points=points
-        )
+        return self._client.call("health.history", signs=list(signs), last_s=last_s, points=points)
 
     def performance(self) -> PerformanceResult:
         """Report how fast the cluster is, and what would make it faster."""
@@ -418,6 +416,11 @@ class Requests:
     def partition(self) -> PartitionResult:
         """Report which voters this node reaches, and whether they form a quorum."""
         return self._client.call("partition")
+
+    def store_limit(self, limit_bytes: int | None = None) -> LimitResult:
+        """Return the size and the limit of the store. `limit_bytes` sets the limit first, to
+        between 256 MiB and 8 GiB."""
+        return self._client.call("store.limit", limit_bytes=limit_bytes)
 
     def backup(self, *, stale: bool = False) -> Iterator[BackupItem]:
         """Iterate over a backup of the store: a header, slices, and their number. `muster store

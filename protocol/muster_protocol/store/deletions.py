@@ -1,0 +1,84 @@
+"""Deletes many keys of programs in one command. Nobody can watch them, so no history is kept."""
+
+from __future__ import annotations
+
+import bisect
+from collections.abc import Sequence
+
+from muster_protocol.store import commands
+from muster_protocol.store.capacity import Change
+from muster_protocol.store.tables import Tables, end_of
+from muster_protocol.store.usage import entry_size, is_of_one_program
+
+
+class RangeDeletion:
+    """The ranges of a `BulkTransaction`, which are deleted before its `changes` are made."""
+
+    def __init__(
+        self, tables: Tables, operation: commands.BulkTransaction, changes: Sequence[Change]
+    ) -> None:
+        """This only reads. Errors: NotLoaded."""
+        self._tables = tables
+        self._ranges: list[tuple[str, str]] = []
+        self._keys: list[str] = []
+        self.freed = 0
+        """The size of the entries in the ranges, without those that `changes` count."""
+        ranges = _disjoint_ranges(operation)
+        named = {each.existing.key: each.existing for each in changes if each.existing}
+        if is_of_one_program(operation.prefix):
+            self._ranges = ranges
+            bounds = [bound for span in ranges for bound in span]
+            inside = (entry for key, entry in named.items() if bisect.bisect_right(bounds, key) % 2)
+            self.freed = sum(tables.paged.measure(*span)[1] for span in ranges)
+            self.freed -= sum(map(entry_size, inside))
+        else:
+            found = [
+                each for span in ranges for each in tables.scan(*span) if each.key not in named
+            ]
+            self._keys = [entry.key for entry in found]
+            self.freed = sum(map(entry_size, found))
+
+    def carry_out(self) -> None:
+        """Delete the ranges."""
+        for span in self._ranges:
+            self._tables.delete_entries(*span)
+        self._tables.delete(self._keys)
+
+
+def _disjoint_ranges(operation: commands.BulkTransaction) -> list[tuple[str, str]]:
+    """The first key and the exclusive end of each range, in order, without their overlaps."""
+    ranges: list[tuple[str, str]] = []
+    for name, last in sorted(operation.ranges):
+        first = max(operation.prefix + name, ranges[-1][1] if ranges else "")
+        if first < (end := f"{operation.prefix}{last}\0"):
+            ranges.append((first, end))
+    return ranges
+
+
+def purge(tables: Tables, prefixes: Sequence[str]) -> tuple[int, bool]:
+    """Delete the first keys with these prefixes. Returns their number, and whether more are left.
+    Errors: NotLoaded, before anything is deleted."""
+    by_prefix, more = first_keys(tables, prefixes)
+    for prefix, keys in by_prefix.items():
+        if is_of_one_program(prefix):
+            tables.delete_entries(keys[0], keys[-1] + "\0")
+        else:
+            tables.delete(keys)
+    return sum(map(len, by_prefix.values())), more
+
+
+def first_keys(tables: Tables, prefixes: Sequence[str]) -> tuple[dict[str, list[str]], bool]:
+    """The keys that a purge deletes, by prefix, and whether more are left. Errors: NotLoaded."""
+    by_prefix: dict[str, list[str]] = {}
+    seen: set[str] = set()  # the prefixes may overlap
+    size = 0
+    for prefix in prefixes:
+        for entry in tables.scan(prefix, end_of(prefix)):
+            if entry.key in seen:
+                continue
+            if len(seen) == commands.PURGE_KEYS_MAX or size >= commands.PURGE_BYTES_MAX:
+                return by_prefix, True
+            seen.add(entry.key)
+            by_prefix.setdefault(prefix, []).append(entry.key)
+            size += len(entry.value)
+    return by_prefix, False

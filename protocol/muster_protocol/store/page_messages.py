@@ -1,0 +1,49 @@
+"""The requests on a stream of purpose `pages`. Each gets one reply."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+import msgspec
+
+from muster_protocol.base.wire.framing import Decoder
+from muster_protocol.base.wire.raft import Manifest
+from muster_protocol.store.pages import PageName
+from muster_protocol.types import UInt
+
+REQUEST_PAGES_MAX: Final = 256
+REQUEST_BYTES_MAX: Final = 2 * 1024 * 1024
+"""The size of the pages in one reply: half a frame."""
+
+
+class PagesWanted(msgspec.Struct, frozen=True, array_like=True, tag=1):
+    """The reply has those of these pages that the voter can read."""
+
+    names: Annotated[list[PageName], msgspec.Meta(max_length=REQUEST_PAGES_MAX)]
+
+
+class FreshSnapshotWanted(msgspec.Struct, frozen=True, array_like=True, tag=2):
+    """The reply is the manifest of a snapshot that covers `index`, or None if there is none."""
+
+    index: UInt
+
+
+class DiskStateWanted(msgspec.Struct, frozen=True, array_like=True, tag=3):
+    """The reply is a `DiskState`. A member without a seat answers, too."""
+
+
+class DiskState(msgspec.Struct, frozen=True, array_like=True):
+    """`is_unmigrated`: this replica keeps the agents' data in memory, for lack of space.
+    `has_pages`: it has begun to write pages."""
+
+    free_bytes: UInt
+    is_unmigrated: bool = False
+    has_pages: bool = False
+
+
+PageRequest = PagesWanted | FreshSnapshotWanted | DiskStateWanted
+
+PAGE_REQUESTS: Final[Decoder[PageRequest]] = Decoder(PageRequest)
+SENT_PAGES: Final[Decoder[dict[PageName, bytes]]] = Decoder(dict[PageName, bytes])
+FRESH_SNAPSHOTS: Final[Decoder[Manifest | None]] = Decoder(Manifest | None)
+DISK_STATES: Final[Decoder[DiskState]] = Decoder(DiskState)

@@ -1,0 +1,382 @@
+"""The agents' part of the store: a sorted table of which only some pages are in memory.
+
+The *directory* has the first key and the name of each page, and is always in memory. A page that is
+in use is *open*: its entries are decoded, and can change. When too many are open, the least
+recently used one is sealed again. Until its owner sets `open_bytes_max`, all pages stay open.
+
+A command has two phases. It first reads all that it will change, and any read may raise
+`NotLoaded`. It then writes, which needs only the pages that it has read. `settle` ends the command.
+
+No result depends on where the pages begin. Replicas split them at the same keys all the same, so
+that a voter which catches up already has the pages that have not changed.
+"""
+
+from __future__ import annotations
+
+import bisect
+import collections
+import contextlib
+import math
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Final, TypeVar
+
+import msgspec
+
+from muster_protocol.errors import StorageError
+from muster_protocol.store.commands import KeyValue
+from muster_protocol.store.divergence import hash_of
+from muster_protocol.store.page_cache import PageCache
+from muster_protocol.store.pages import NotLoaded, PageName, ReadPages, entries_in, seal, totals_of
+from muster_protocol.store.usage import entry_size
+
+T = TypeVar("T")
+
+PAGE_BYTES = 32 * 1024
+"""A larger page is split, unless it has only one entry. Each change of a cold page writes all of
+it. With smaller pages, the directory would take more than its 10 MiB for each GiB."""
+
+ENTRY_MEMORY_BYTES: Final = 256
+"""A decoded entry takes about this much memory besides its size."""
+
+READ_AHEAD_PAGES: Final = 32
+"""A scan asks for this many pages at once: they fill one reply to a listing."""
+
+_CHANGED: Final = b""
+"""Stands in the directory for the name of a page that has changed since it was sealed."""
+
+
+class _OpenPage(msgspec.Struct, eq=False):
+    entries: dict[str, KeyValue] = {}
+    size: int = 0
+    hash_sum: int = 0
+    unhashed: dict[str, KeyValue | None] = {}
+    """The keys that have changed since they were hashed, each with the entry that the sum has."""
+
+    def sorted_entries(self) -> list[KeyValue]:
+        return [self.entries[key] for key in sorted(self.entries)]
+
+    @property
+    def memory_bytes(self) -> int:
+        return self.size + ENTRY_MEMORY_BYTES * len(self.entries)
+
+
+class CapturedPages(msgspec.Struct, frozen=True):
+    """A table at one moment. Its pages must stay on the disk for as long as it is read."""
+
+    firsts: list[str]
+    names: list[PageName]
+    changed: dict[str, dict[str, KeyValue]]
+    """The entries of the pages without a name, by their first keys."""
+    unwritten: dict[PageName, bytes]
+    read: ReadPages
+
+    def entries(self) -> Iterator[KeyValue]:
+        """All entries in order, once. Blocks. Errors: StorageError."""
+        for start in range(0, len(self.names), READ_AHEAD_PAGES):
+            names = self.names[start : start + READ_AHEAD_PAGES]
+            stored = [name for name in names if name and name not in self.unwritten]
+            loaded = self.read(stored) if stored else {}
+            for position, name in enumerate(names, start):
+                if name:
+                    yield from entries_in(self.unwritten.get(name) or loaded[name])
+                else:
+                    entries = self.changed.pop(self.firsts[position])
+                    yield from (entries[key] for key in sorted(entries))
+
+
+class PagedTable:
+    """Ranges include their `first` key, and exclude their `end`."""
+
+    def __init__(self) -> None:
+        self.cache = PageCache()
+        self.open_bytes_max = math.inf
+        self.open_bytes = 0
+        """The memory of the open pages."""
+        self.size = 0
+        self.sum = 0
+        """The table's part of the fingerprint, as of the last `hash_changes`."""
+        self._firsts = [""]
+        """Sorted. A page has the keys from its own first key up to that of the next one."""
+        self.names = [_CHANGED]
+        self._open = collections.OrderedDict({"": _OpenPage()})
+        """By first key, in order of use. It has each page without a name."""
+        self._unhashed: dict[_OpenPage, None] = {}
+        self._unsettled: dict[str, None] = {}
+        """The first keys of the pages that this command has made too large or too small."""
+
+    def use_directory(self, firsts: list[str], names: list[PageName]) -> None:
+        """Give an empty table the pages of a snapshot."""
+        self._firsts = firsts
+        self.names = names
+        self._open = collections.OrderedDict()
+        for first, name in zip(firsts, names, strict=True):
+            if name:
+                totals = totals_of(name)
+                self.size += totals.size
+                self.sum += totals.hash_sum
+            else:
+                self._open[first] = _OpenPage()
+
+    @classmethod
+    def of(cls, captured: CapturedPages) -> PagedTable:
+        """A private table that continues from a copy."""
+        table = cls()
+        table.use_directory(list(captured.firsts), list(captured.names))
+        table.cache.read = captured.read
+        for name, data in captured.unwritten.items():
+            table.cache.add_sealed(name, data)
+        for entries in captured.changed.values():
+            for entry in entries.values():
+                table.put(entry)
+        return table
+
+    # --- reading: each of these may raise NotLoaded -------------------------------------------
+
+    def get(self, key: str) -> KeyValue | None:
+        """The entry of a key."""
+        return self._page(bisect.bisect_right(self._firsts, key) - 1).entries.get(key)
+
+    def scan(self, first: str, end: str, *, only_plans: bool = False) -> Iterator[KeyValue]:
+        """The entries of a range, in order. `only_plans`: skip the pages that have no plans."""
+        positions: Sequence[int] = self._positions(first, end)
+        if only_plans:
+            names = self.names
+            positions = [at for at in positions if not names[at] or totals_of(names[at]).has_plans]
+        for number, position in enumerate(positions):
+            if self._is_cold(position):
+                raise NotLoaded(self._cold(positions[number : number + READ_AHEAD_PAGES]))
+            entries = self._page(position).entries
+            for key in sorted(key for key in entries if first <= key < end):
+                yield entries[key]
+
+    def measure(self, first: str, end: str) -> tuple[int, int]:
+        """The number and the size of the entries in a range. It reads the pages at both ends."""
+        keys = 0
+        size = 0
+        positions = self._positions(first, end)
+        for position in positions:
+            if self.names[position] and positions[0] < position < positions[-1]:
+                totals = totals_of(self.names[position])
+                keys += totals.keys
+                size += totals.size
+                continue
+            entries = self._page(position).entries
+            sizes = [entry_size(entry) for key, entry in entries.items() if first <= key < end]
+            keys += len(sizes)
+            size += sum(sizes)
+        return keys, size
+
+    def lacks(self, keys: Iterable[str]) -> list[PageName]:
+        """The pages for these keys that have to be loaded."""
+        return self._cold({bisect.bisect_right(self._firsts, key) - 1: None for key in keys})
+
+    def loading(self, work: Callable[[], T]) -> T:
+        """Run `work`, and load the pages that it needs. Blocks. Errors: StorageError."""
+        held: dict[PageName, bytes] = {}
+        while True:
+            self.cache.admit(held)
+            try:
+                return work()
+            except NotLoaded as miss:
+                held.update(self.cache.read(miss.names))
+            finally:
+                self.cache.trim(0)
+
+    def _positions(self, first: str, end: str) -> range:
+        if first >= end:
+            return range(0)
+        start = bisect.bisect_right(self._firsts, first) - 1
+        return range(start, bisect.bisect_left(self._firsts, end))
+
+    def _is_cold(self, position: int) -> bool:
+        is_open = self._firsts[position] in self._open
+        return not is_open and self.cache.get(self.names[position]) is None
+
+    def _cold(self, positions: Iterable[int]) -> list[PageName]:
+        return [self.names[position] for position in positions if self._is_cold(position)]
+
+    def _page(self, position: int) -> _OpenPage:
+        first = self._firsts[position]
+        if (page := self._open.get(first)) is not None:
+            self._open.move_to_end(first)
+            return page
+        name = self.names[position]
+        if (data := self.cache.get(name)) is None:
+            raise NotLoaded([name])
+        totals = totals_of(name)
+        entries = {entry.key: entry for entry in entries_in(data)}
+        page = _OpenPage(entries, totals.size, totals.hash_sum)
+        self._open[first] = page
+        self.open_bytes += page.memory_bytes
+        return page
+
+    # --- writing ------------------------------------------------------------------------------
+
+    def put(self, entry: KeyValue) -> KeyValue | None:
+        """Set a key that this command has read. Returns its former entry."""
+        position = bisect.bisect_right(self._firsts, entry.key) - 1
+        page = self._changing(position)
+        old = page.entries.get(entry.key)
+        page.entries[entry.key] = entry
+        page.unhashed.setdefault(entry.key, old)
+        if old is None:
+            self._resize(position, page, 1, entry_size(entry))
+        else:
+            self._resize(position, page, 0, len(entry.value) - len(old.value))
+        return old
+
+    def delete(self, key: str) -> KeyValue | None:
+        """Delete a key that this command has read. Returns its entry."""
+        position = bisect.bisect_right(self._firsts, key) - 1
+        page = self._changing(position)
+        if (old := page.entries.pop(key, None)) is not None:
+            page.unhashed.setdefault(key, old)
+            self._resize(position, page, -1, -entry_size(old))
+        return old
+
+    def delete_range(self, first: str, end: str) -> int:
+        """Delete a range that this command has measured. Returns its size."""
+        size_before = self.size
+        if positions := self._positions(first, end):
+            for position in (positions[0], positions[-1]):
+                for key in [key for key in self._changing(position).entries if first <= key < end]:
+                    self.delete(key)
+            self._drop_pages(positions[1:-1])
+        return size_before - self.size
+
+    def _changing(self, position: int) -> _OpenPage:
+        if (page := self._open.get(self._firsts[position])) is None:
+            # The command is half applied, so it can be neither repeated nor rejected.
+            raise StorageError("a command writes a page of agents' data that it has not read")
+        if name := self.names[position]:
+            self.cache.retire(name)
+            self.names[position] = _CHANGED
+        self._unhashed[page] = None
+        return page
+
+    def _resize(self, position: int, page: _OpenPage, keys: int, growth: int) -> None:
+        page.size += growth
+        self.size += growth
+        self.open_bytes += growth + ENTRY_MEMORY_BYTES * keys
+        if page.size > PAGE_BYTES or (growth < 0 and page.size < PAGE_BYTES // 4):
+            self._unsettled[self._firsts[position]] = None
+
+    def _drop_pages(self, positions: range) -> None:
+        """Remove whole pages, without reading them. The page before them gets their range."""
+        for position in positions:
+            name = self.names[position]
+            if name:
+                self.cache.retire(name)
+            page = self._open.pop(self._firsts[position], None)
+            if page is not None:
+                self.open_bytes -= page.memory_bytes
+                self._unhashed.pop(page, None)
+            totals = page or totals_of(name)
+            self.size -= totals.size
+            self.sum -= totals.hash_sum
+        del self._firsts[positions.start : positions.stop]
+        del self.names[positions.start : positions.stop]
+
+    # --- between commands ---------------------------------------------------------------------
+
+    def settle(self) -> None:
+        """Split and merge the pages that have changed, and close those that are too many."""
+        while self._unsettled:
+            first, _ = self._unsettled.popitem()
+            if (page := self._open.get(first)) is None:
+                continue  # it was merged or dropped
+            position = bisect.bisect_left(self._firsts, first)
+            if page.size > PAGE_BYTES:
+                self._split(position, page)
+            elif position and not page.entries:
+                self._drop_pages(range(position, position + 1))
+            else:
+                self.merge_small(range(position, position + 2))
+        while self.open_bytes > self.open_bytes_max:
+            first, page = self._open.popitem(last=False)
+            self.open_bytes -= page.memory_bytes
+            self._seal(first, page)
+
+    def _split(self, position: int, page: _OpenPage) -> None:
+        target = page
+        target_size = 0
+        for entry in page.sorted_entries():
+            size = entry_size(entry)
+            if target_size and target_size + size > PAGE_BYTES * 2 // 3:
+                target = _OpenPage()
+                target_size = 0
+                position += 1
+                self._firsts.insert(position, entry.key)
+                self.names.insert(position, _CHANGED)
+                self._open[entry.key] = target
+                self._unhashed[target] = None
+            target_size += size
+            if target is not page:
+                del page.entries[entry.key]
+                page.unhashed.setdefault(entry.key, entry)
+                page.size -= size
+                target.entries[entry.key] = entry
+                target.unhashed[entry.key] = None
+                target.size += size
+
+    def pages_from(self, key: str, count: int) -> tuple[range, str | None]:
+        """The positions of some pages from this key on, and the key after them, if there is one."""
+        start = bisect.bisect_right(self._firsts, key) - 1
+        stop = min(start + count, len(self._firsts))
+        return range(start, stop), self._firsts[stop] if stop < len(self._firsts) else None
+
+    def merge_small(self, positions: range) -> None:
+        """Merge each of these pages into the one before it, if both are small and in memory."""
+        for position in reversed(positions):
+            pair = (position - 1, position)
+            if 0 < position < len(self.names) and sum(map(self._size, pair)) <= PAGE_BYTES // 2:
+                with contextlib.suppress(NotLoaded):  # the scrub loads both, and merges them then
+                    _, page = map(self._page, pair)
+                    self._drop_pages(range(position, position + 1))
+                    for entry in page.entries.values():
+                        self.put(entry)
+
+    def _size(self, position: int) -> int:
+        return (self._open.get(self._firsts[position]) or totals_of(self.names[position])).size
+
+    def hash_changes(self) -> None:
+        """Bring `sum` up to date."""
+        for page in list(self._unhashed):
+            self._hash(page)
+
+    def _hash(self, page: _OpenPage) -> None:
+        difference = 0
+        for key, old in page.unhashed.items():
+            if old is not None:
+                difference -= hash_of(old)
+            if (new := page.entries.get(key)) is not None:
+                difference += hash_of(new)
+        page.unhashed.clear()
+        page.hash_sum += difference
+        self.sum += difference
+        self._unhashed.pop(page, None)
+
+    def _seal(self, first: str, page: _OpenPage) -> None:
+        position = bisect.bisect_left(self._firsts, first)
+        if not self.names[position]:
+            self._hash(page)
+            name, data = seal(page.sorted_entries(), hash_sum=page.hash_sum, size=page.size)
+            self.names[position] = name
+            self.cache.add_sealed(name, data)
+
+    def seal_all(self) -> None:
+        """Give each page a name, for a snapshot. The open ones stay open."""
+        for first, page in self._open.items():
+            self._seal(first, page)
+
+    def capture(self) -> CapturedPages:
+        """A copy, which takes as long as copying the directory and the changed pages."""
+        changed = {
+            first: dict(page.entries)
+            for first, page in self._open.items()
+            if not self.names[bisect.bisect_left(self._firsts, first)]
+        }
+        unwritten = dict(self.cache.unwritten)
+        return CapturedPages(
+            list(self._firsts), list(self.names), changed, unwritten, self.cache.read
+        )

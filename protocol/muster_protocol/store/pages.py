@@ -1,0 +1,93 @@
+"""Pages: the unit in which agents' data is stored, cached and sent to other voters.
+
+A page has the entries of one range of keys. Once it is sealed, it never changes, and its *name* has
+the hash of its bytes. So whoever has a name can verify the page, wherever it comes from, and no
+late load can bring back older data. The name also has the page's totals, so that a range can be
+measured and deleted without reading the pages inside it.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import struct
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Annotated, Final, NamedTuple
+
+import msgspec
+
+from muster_protocol.base.wire.framing import Decoder, encode
+from muster_protocol.store.commands import KeyValue
+from muster_protocol.store.divergence import FINGERPRINT_BYTES, MODULUS, hash_of
+from muster_protocol.store.usage import ENTRIES, STATES, has_plans
+
+PAGED: Final = ("\0apart/", "\0before/", ENTRIES, STATES)
+"""Keys with these prefixes are in pages. All others are *resident*: they stay in memory."""
+
+_DIGEST_BYTES: Final = 16
+_NAME: Final = struct.Struct(f">{_DIGEST_BYTES}s{FINGERPRINT_BYTES}sII?")
+
+PageName = Annotated[bytes, msgspec.Meta(min_length=_NAME.size, max_length=_NAME.size)]
+
+ReadPages = Callable[[Sequence[PageName]], Mapping[PageName, bytes]]
+"""Returns all of these pages, verified, and may block. Errors: StorageError."""
+
+_ENTRIES: Final[Decoder[list[KeyValue]]] = Decoder(list[KeyValue])
+
+
+class NotLoaded(Exception):
+    """An operation needs pages that are not in memory. It has changed nothing, and can be repeated
+    once the first of `names` is there. It probably needs the others, too."""
+
+    def __init__(self, names: Sequence[PageName]) -> None:
+        super().__init__(f"{len(names)} pages of agents' data are not in memory")
+        self.names = names
+
+
+class Totals(NamedTuple):
+    """`hash_sum`: the page's part of the fingerprint. `size`: as the store's limit counts it.
+    `has_plans`: whether one of its agents must wake by itself."""
+
+    hash_sum: int
+    keys: int
+    size: int
+    has_plans: bool
+
+
+def seal(entries: Sequence[KeyValue], *, hash_sum: int, size: int) -> tuple[PageName, bytes]:
+    """The name and the bytes of a page with these sorted entries."""
+    data = encode(entries)
+    hashes = (hash_sum % MODULUS).to_bytes(FINGERPRINT_BYTES, "big")
+    has_states = bool(entries) and entries[-1].key >= STATES
+    plans = has_states and any(map(has_plans, entries))
+    return _NAME.pack(_digest(data), hashes, len(entries), size, plans), data
+
+
+def totals_of(name: PageName) -> Totals:
+    """The totals that a name contains."""
+    _, hashes, keys, size, plans = _NAME.unpack(name)
+    return Totals(int.from_bytes(hashes, "big"), keys, size, plans)
+
+
+def size_of_pages(names: Iterable[PageName]) -> int:
+    """The size of these pages together. They take about a tenth more on a disk."""
+    return sum(_NAME.unpack(name)[3] for name in names)
+
+
+def entries_in(data: bytes) -> list[KeyValue]:
+    """The sorted entries of an intact page."""
+    return _ENTRIES.decode(data)
+
+
+def intact(pages: Mapping[PageName, bytes]) -> dict[PageName, bytes]:
+    """The pages whose bytes match their names."""
+    return {name: data for name, data in pages.items() if name.startswith(_digest(data))}
+
+
+def has_its_sum(name: PageName, data: bytes) -> bool:
+    """Whether the entries of an intact page give the sum in its name. They do not if they were
+    damaged in memory, before the page was sealed."""
+    return sum(map(hash_of, entries_in(data))) % MODULUS == totals_of(name).hash_sum
+
+
+def _digest(data: bytes) -> bytes:
+    return hashlib.sha256(data).digest()[:_DIGEST_BYTES]

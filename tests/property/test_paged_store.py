@@ -1,0 +1,187 @@
+"""A store with tiny pages and caches answers as one in memory does, and has what a model has."""
+
+import random
+
+import pytest
+
+from muster_protocol.agents.state import SavedState
+from muster_protocol.base.wire.framing import encode
+from muster_protocol.programs.records import BEFORE, ENTRIES, STATES, entries_of
+from muster_protocol.store import commands as c
+from muster_protocol.store.pages import NotLoaded, has_its_sum
+from muster_protocol.store.registry import Registry
+from muster_protocol.store.versions import NEWEST
+
+AGENTS = ["queue", "chat/1/ü", *(f"chat/{shard}/{key}" for shard in (1, 10) for key in "abcde")]
+PREFIXES = ["", "\0", STATES, ENTRIES, f"{ENTRIES}chat/1", f"{STATES}chat/", BEFORE, "user"]
+
+
+@pytest.fixture(autouse=True)
+def tiny_pages(monkeypatch):
+    monkeypatch.setattr("muster_protocol.store.paged_table.PAGE_BYTES", 800)
+    monkeypatch.setattr(c, "PURGE_KEYS_MAX", 30)
+
+
+class OnDisk:
+    def __init__(self, open_bytes=0):
+        self.disk = {}
+        self.loads = 0
+        self.open_bytes = open_bytes
+        self.use(Registry())
+        self.registry.version = NEWEST
+
+    def use(self, registry):
+        self.registry = registry
+        registry.paged.open_bytes_max = self.open_bytes
+        registry.paged.cache.read = self.read
+
+    def read(self, names):
+        self.loads += len(names)
+        return {name: self.disk[name] for name in names}
+
+    def do(self, operation):
+        result = self.registry.paged.loading(lambda: do(self.registry, operation))
+        self.flush()
+        return result
+
+    def flush(self):
+        cache = self.registry.paged.cache
+        pages = cache.next_to_write(2**30)
+        self.disk |= pages
+        cache.written(pages)
+        cache.trim(0)
+
+    def restart(self):
+        captured = self.registry.capture(names_pages=True)
+        self.flush()
+        for name in self.registry.paged.cache.take_obsolete() - set(captured.pages.names):
+            del self.disk[name]
+        assert self.disk.keys() == set(captured.pages.names)
+        self.use(Registry.restore(captured.slices()))
+
+
+def do(registry, operation):
+    if c.is_read(operation):
+        return registry.read(operation)
+    return registry.apply(c.Command("a" * 32, registry.applied + 1, 0, 0.0, operation))
+
+
+def state(agent, *, code="one", size=10, timers=()):
+    return c.Put(STATES + agent, encode(SavedState(1, code, bytes(size), timers)))
+
+
+def random_operation(rng):
+    agent = rng.choice(AGENTS)
+    saved = state(agent, code=rng.choice("xy"), size=rng.choice((0, 10, 10, 900)))
+    prefix = entries_of(agent)
+    names = [f"{rng.randrange(60):02}" for _ in range(rng.choice((2, 4, 30)))]
+    values = {name: rng.randbytes(rng.choice((0, 5, 5, 200))) for name in names}
+    ranges = tuple(tuple(rng.sample(names, 2)) for _ in range(rng.choice((0, 0, 1, 3))))
+    exists = (c.Condition(STATES + rng.choice(AGENTS), "version", ">", 0),)
+    some = rng.choice([prefix, *PREFIXES[2:]])
+    return rng.choice(
+        [
+            *[c.BulkTransaction((), saved, prefix, ranges, values)] * 6,
+            c.BulkTransaction((), saved, rng.choice((BEFORE, "user")), ranges, values),
+            c.Transaction(exists, (saved, c.Delete(prefix + names[0])), (c.Put("user", b"1"),)),
+            c.Delete(STATES + agent),
+            c.DeletePrefix(some, 7),
+            c.Purge((), (prefix, some)),
+            c.List(rng.choice(PREFIXES), rng.choice(("", prefix + names[0])), rng.choice((3, 999))),
+            c.Summarize("chat/"),
+            c.ListPlans(STATES),
+            c.Measure(),
+        ]
+    )
+
+
+def change_model(model, operation, result):
+    doomed = []
+    changes = []
+    if isinstance(operation, c.BulkTransaction):
+        ranges = [[operation.prefix + name for name in each] for each in operation.ranges]
+        doomed = [key for key in model if any(first <= key <= last for first, last in ranges)]
+        changes = operation.changes()
+    elif isinstance(operation, c.Transaction):
+        changes = operation.then if operation.conditions[0].key in model else operation.otherwise
+    elif isinstance(operation, c.Delete):
+        changes = [operation]
+    elif isinstance(operation, c.DeletePrefix | c.Purge):
+        prefixes = getattr(operation, "prefixes", None) or [operation.prefix]
+        keys = {key: None for prefix in prefixes for key in sorted(model) if key.startswith(prefix)}
+        doomed = list(keys)[: getattr(operation, "limit", c.PURGE_KEYS_MAX)]
+        assert (result.keys, result.more) == (len(doomed), len(keys) > len(doomed))
+    for key in [*doomed, *(change.key for change in changes)]:
+        model.pop(key, None)
+    model.update((each.key, each.value) for each in changes if isinstance(each, c.Put))
+
+
+@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("open_bytes", [0, 20_000])
+def test_paging_changes_no_result(seed, open_bytes):
+    rng = random.Random(seed)
+    store = OnDisk(open_bytes)
+    in_memory = Registry()
+    in_memory.version = NEWEST
+    model = {}
+    for _ in range(300):
+        operation = random_operation(rng)
+        result = store.do(operation)
+        assert result == do(in_memory, operation)
+        change_model(model, operation, result)
+        if rng.random() < 0.05:
+            for registry in (store.registry, Registry.of(store.registry.capture())):
+                entries = registry.capture().all_entries()
+                assert [(entry.key, entry.value) for entry in entries] == sorted(model.items())
+                recounted = Registry.restore(registry.capture().slices())
+                assert registry.fingerprint() == recounted.fingerprint() == in_memory.fingerprint()
+                assert registry.usage == recounted.usage
+                assert registry.store_bytes == recounted.store_bytes
+            store.restart()
+            assert all(has_its_sum(*page) for page in store.disk.items())
+    assert store.loads > 100
+
+
+def with_entries(count):
+    store = OnDisk()
+    values = {f"{number:04}": b"job" for number in range(count)}
+    store.do(c.BulkTransaction((), state("queue"), entries_of("queue"), (), values))
+    store.loads = 0
+    return store
+
+
+def test_a_range_is_deleted_without_reading_its_inside():
+    store = with_entries(2_000)
+    store.do(c.BulkTransaction((), state("queue"), entries_of("queue"), (("0001", "1990"),), {}))
+    assert store.loads <= 3
+    assert len(store.do(c.List(ENTRIES)).entries) == 10
+
+
+def test_a_command_that_misses_a_page_changes_nothing():
+    store = with_entries(20)
+    before = store.registry.digest()
+    with pytest.raises(NotLoaded):
+        do(store.registry, c.Transaction((), (c.Put("user", b""), state("queue"))))
+    assert store.registry.digest() == before
+
+
+def test_sparse_pages_are_merged():
+    store = with_entries(600)
+    ranges = tuple((f"{start + 1:04}", f"{start + 5:04}") for start in range(0, 600, 6))
+    pages = len(store.registry.paged.names)
+    store.do(c.BulkTransaction((), state("queue"), entries_of("queue"), ranges, {}))
+    assert len(store.registry.paged.names) < pages / 2
+
+
+def test_a_shard_starts_without_reading_the_agents_that_have_no_plans():
+    store = OnDisk()
+    timers = ("a timer",)
+    for number in range(200):
+        store.do(state(f"chat/1/{number}", timers=timers if number == 77 else ()))
+    store.loads = 0
+    [planned] = store.do(c.ListPlans(f"{STATES}chat/1/")).entries
+    assert planned.key.endswith("/77")
+    assert store.registry.count(f"{STATES}chat") == 200
+    assert store.registry.usage.has_saved("chat", "one")
+    assert not store.registry.usage.has_saved("chat", "two")
+    assert store.loads == 1

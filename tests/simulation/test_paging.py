@@ -1,0 +1,309 @@
+"""Agents' data on the disks of whole simulated nodes, which stall, fill up, rot and lose power."""
+
+import errno
+import random
+
+import msgspec
+import pytest
+import trio
+
+from muster.base.world import PAGE_LOADS, PAGE_SCANS, PAGE_WRITES, SeededEntropy
+from muster.store.disaster_recovery import read_voter, recover
+from muster.store.disk.superblock import read_superblock
+from muster.store.paging.exchange import PageServer
+from muster_protocol.control.store import BackupParams
+from muster_protocol.errors import Refused, UsageError
+from muster_protocol.programs.records import ENTRIES, STATES
+from muster_protocol.store import commands as c
+from muster_protocol.store.registry import Registry
+from muster_protocol.store.versions import NEWEST
+from testkit.control import ME, ask, store_requests_of
+from testkit.node_cluster import registry_of
+from testkit.paged_cluster import AGENTS, TINY, chat_cluster, database_of, use_tiny_pages, voter_of
+
+pytestmark = pytest.mark.slow
+
+MIB = 2**20
+
+
+@pytest.fixture(autouse=True)
+def tiny_pages(monkeypatch):
+    use_tiny_pages(monkeypatch)
+
+
+def damage(sim, chat, agent):
+    """Change a letter in each copy of an agent's first message. The pages still decode."""
+    data = sim.host.disk.files[database_of(sim)].data
+    value = min(chat.acknowledged[agent]).encode() * 3
+    assert value in data
+    data[:] = data.replace(value, value[:-1] + b"x")
+
+
+async def problems(sim):
+    return " ".join(problem.what for problem in (await ask(sim, "status")).problems)
+
+
+async def test_all_voters_lose_power_and_apply_their_logs_to_cold_pages(autojump_clock):
+    async with chat_cluster() as (chat, leader, *others):
+        for _ in range(3):
+            await chat.fill(leader, 1)
+            await chat.cluster.power_off(leader, *others, tear=True)
+            await chat.cluster.start()
+            await chat.check_all_replicas()
+        assert voter_of(leader).pager.loader.loaded > 0
+        assert registry_of(leader).paged.open_bytes <= TINY.open_bytes
+
+
+async def test_a_leader_whose_reads_stall_hands_over_and_still_counts_for_the_quorum(
+    autojump_clock,
+):
+    async with chat_cluster() as (chat, slow, *others):
+        slow.host.durations_s[PAGE_LOADS] = 40.0
+        began = trio.current_time()
+        await chat.save(others[0], AGENTS[0])
+        assert trio.current_time() - began < 4.0
+        leader = chat.cluster.leader()
+        others.remove(leader)
+        await chat.cluster.crash(others[0])
+        await chat.fill(leader, 1)
+        del slow.host.durations_s[PAGE_LOADS]
+        await chat.check_all_replicas()
+
+
+async def test_a_leader_whose_writes_stall_hands_over_with_bounded_memory(autojump_clock):
+    async with chat_cluster() as (chat, slow, *_), trio.open_nursery() as nursery:
+        slow.host.durations_s[PAGE_WRITES] = 30.0
+        nursery.start_soon(chat.talk, random.Random(1), 0.05)
+        await trio.sleep(20.0)
+        assert chat.cluster.leader() not in (None, slow)
+        assert registry_of(slow).paged.cache.unwritten_bytes < 3 * TINY.unwritten_bytes
+        nursery.cancel_scope.cancel()
+
+
+async def test_voters_with_different_damage_repair_each_other(autojump_clock):
+    async with chat_cluster() as (chat, *nodes):
+        for sim, agent in zip(nodes, AGENTS[::5], strict=False):
+            damage(sim, chat, agent)
+        for agent in AGENTS:
+            await chat.check(nodes[0], agent)
+        await trio.sleep(TINY.scrub_interval_s + 5.0)
+        await chat.check_all_replicas()
+        assert all(sim.notices("store.pages.repaired") for sim in nodes)
+        assert chat.cluster.leader() is nodes[0]
+
+
+@pytest.mark.parametrize("is_malformed", [False, True])
+async def test_a_voter_takes_a_new_state_if_the_others_no_longer_have_its_page(
+    autojump_clock, is_malformed
+):
+    async with chat_cluster() as (chat, leader, victim, _):
+        generation = voter_of(victim).journal.generation
+        damage(victim, chat, AGENTS[0])
+        victim.host.durations_s[PAGE_LOADS] = 20.0
+        first = min(chat.acknowledged[AGENTS[0]])
+        await chat.do(leader, c.Put(first, first.encode() * 3))
+        await chat.fill(leader)
+        del victim.host.durations_s[PAGE_LOADS]
+        if is_malformed:
+            voter_of(victim).pager.stored.report_malformed()
+        old_state = registry_of(victim)
+        await chat.check_all_replicas()
+        assert registry_of(victim) is not old_state
+        await chat.cluster.power_off(victim)
+        await chat.cluster.start(victim)
+        await chat.check_all_replicas()
+        assert voter_of(victim).journal.generation == generation
+
+
+async def test_a_deleted_database_comes_back(autojump_clock):
+    async with chat_cluster() as (chat, _, victim, _):
+        await chat.cluster.stop(victim)
+        victim.host.disk.mount().remove(database_of(victim))
+        await chat.cluster.start(victim)
+        await chat.cluster.until(lambda: victim.notices("store.pages.repaired"))
+        await chat.check_all_replicas()
+
+
+@pytest.mark.parametrize("is_read_first", [True, False])
+async def test_the_only_voter_refuses_a_damaged_agent_and_serves_the_others(
+    autojump_clock, is_read_first
+):
+    async with chat_cluster(1) as (chat, only):
+        damage(only, chat, AGENTS[0])
+        first = min(chat.acknowledged[AGENTS[0]])
+        for operation in [c.Get(first)] * is_read_first + [c.Delete(first)]:
+            with pytest.raises(Refused, match="damaged"):
+                await chat.do(only, operation)
+        await chat.save(only, AGENTS[10])
+        await chat.check(only, AGENTS[10])
+        await trio.sleep(10.0)
+        assert "is damaged: no other voter can send it" in await problems(only)
+
+
+async def test_pages_that_find_the_disk_full_are_written_later(autojump_clock):
+    async with chat_cluster(1) as (chat, only):
+        only.host.disk.fail("write", errno.ENOSPC, times=1_000, name=database_of(only))
+        for agent in AGENTS[:12]:
+            await chat.save(only, agent)
+        await trio.sleep(5.0)
+        for agent in AGENTS:
+            await chat.check(only, agent)
+        assert only.notices("store.pages.postponed")
+        only.host.disk.stop_failing()
+        await trio.sleep(30.0)
+        await chat.fill(only, 2)
+        await chat.cluster.power_off(only)
+        await chat.cluster.start()
+        await chat.check_all_replicas()
+
+
+async def test_a_returning_voter_fetches_only_the_pages_that_have_changed(
+    autojump_clock, monkeypatch
+):
+    sent = []
+    pages = PageServer.pages
+
+    async def counting(server, peer, names):
+        sent.extend(names)
+        return await pages(server, peer, names)
+
+    monkeypatch.setattr(PageServer, "pages", counting)
+    async with chat_cluster() as (chat, leader, away, _):
+        for number in range(110):
+            await chat.do(leader, c.Put("key", b""))
+            if number == 35:
+                await chat.cluster.crash(away)
+                await chat.save(leader, AGENTS[0])
+        await chat.cluster.start(away)
+        await chat.check_all_replicas()
+        assert 0 < len(sent) <= 5 < len(registry_of(away).paged.names) / 5
+        assert not away.notices("store.pages.damaged")
+
+
+async def test_a_voter_catches_up_although_the_log_outruns_its_transfer(autojump_clock):
+    async with chat_cluster() as (chat, leader, away, _):
+        term = voter_of(leader).core.term
+        await chat.cluster.crash(away)
+        await chat.fill(leader, 10)
+        leader.host.durations_s[PAGE_SCANS] = 0.5
+        await chat.cluster.start(away)
+        for _ in range(300):
+            await chat.do(leader, c.Put(STATES + AGENTS[-1], b"busy"))
+            await trio.sleep(0.1)
+        assert voter_of(away).applied_index >= voter_of(leader).applied_index - 5
+        assert voter_of(away).compaction.installed >= 2
+        assert not away.notices("raft.snapshot.failed")
+        assert voter_of(leader).core.term == term
+        await chat.check_all_replicas()
+
+
+async def test_a_slow_backup_has_the_state_of_its_beginning(autojump_clock):
+    async with chat_cluster(1) as (chat, only):
+        expected = registry_of(only).digest()
+        items = store_requests_of(only).store_backup(BackupParams(), ME)
+        await anext(items)
+        await chat.fill(only)
+        slices = [item.slice async for item in items if item.slice]
+        assert Registry.restore(slices).digest() == expected
+
+
+async def test_the_space_of_deleted_agents_returns(autojump_clock, monkeypatch):
+    monkeypatch.setattr("muster.store.paging.policy.SNAPSHOT_GAIN", 0)
+    async with chat_cluster(1) as (chat, only):
+        await chat.do(only, c.Purge((), (f"{STATES}chat/", f"{ENTRIES}chat/")))
+        await trio.sleep(30.0)
+        assert only.host.disk.size_of(database_of(only)) < 100
+
+
+async def test_a_survivor_reads_its_whole_log_and_recovers_the_cluster(autojump_clock):
+    async with chat_cluster() as (chat, survivor, *others):
+        await chat.do(survivor, c.Put("key", b"newest"))
+        await chat.cluster.power_off(survivor, *others)
+        await chat.cluster.start(survivor)
+        await chat.cluster.until(lambda: voter_of(survivor))
+        result, _ = await survivor.components.consistency.read_stale(c.Get("key"))
+        assert result.entry.value == b"newest"
+        await chat.cluster.stop(survivor)
+        files = survivor.host.disk.mount()
+        old = database_of(survivor)
+        new = recover(files, read_voter(files), SeededEntropy("recovery"))
+        assert f"aside-{new.generation}.{old}" in files.names()
+        await chat.cluster.start(survivor)
+        await chat.check_all_replicas()
+
+
+async def test_the_files_stay_as_they_were_until_the_version_rises_and_there_is_space(
+    autojump_clock, monkeypatch
+):
+    for module in ("migration_limit", "paging.problems"):
+        monkeypatch.setattr(f"muster.store.{module}.LARGE_BYTES", 1_000)
+    async with chat_cluster(cluster__auto_upgrade=False) as (chat, leader, small, _):
+        assert not any("agents" in name for name in leader.host.disk.files)
+        disk = small.host.disk
+        disk.capacity_bytes = disk.used_bytes() + 90 * MIB
+        await chat.do(leader, c.Raise(NEWEST))
+        await chat.fill(leader, 2)
+        await trio.sleep(15.0)
+        assert [read_superblock(sim.host.disk.mount()).format for sim in (leader, small)] == [3, 2]
+        assert "limit stays at 256 MiB" in await problems(small)
+        assert (await ask(leader, "store.limit")).limit_bytes == 256 * MIB
+        with pytest.raises(Refused, match="no space"):
+            await ask(leader, "store.limit", limit_bytes=4096 * MIB)
+
+        disk.capacity_bytes += 500 * MIB
+        await trio.sleep(15.0)
+        assert (await ask(leader, "store.limit")).limit_bytes == 2048 * MIB
+        await ask(small, "store.limit", limit_bytes=4096 * MIB)
+        with pytest.raises(UsageError, match="between 256 MiB and 8 GiB"):
+            await ask(leader, "store.limit", limit_bytes=9000 * MIB)
+        await chat.check_all_replicas()
+        assert registry_of(small).store_bytes_max == 4096 * MIB
+
+
+async def inject_fault(chat, rng):
+    cluster = chat.cluster
+    sim = rng.choice(cluster.nodes)
+    fault = rng.choice(("power", "all", "crash", "stall", "full", "rot", "malformed"))
+    has_pages = any(name.endswith(".db") for name in sim.host.disk.files)
+    if fault in ("power", "all"):
+        await cluster.power_off(*(cluster.nodes if fault == "all" else [sim]), tear=True)
+    elif fault == "crash":
+        await cluster.crash(sim)
+    elif fault == "stall":
+        kind = rng.choice((PAGE_LOADS, PAGE_SCANS, PAGE_WRITES, "snapshot"))
+        sim.host.durations_s[kind] = rng.choice((0.1, 3.0))
+    elif fault == "full" and has_pages:
+        sim.host.disk.fail("write", errno.ENOSPC, times=5, name=database_of(sim))
+    elif fault == "rot":  # always on the same disk, so that an intact copy remains
+        for _ in range(5):
+            cluster.nodes[0].host.disk.rot(
+                rng, within=lambda name, data: len(data) * (".db" in name)
+            )
+    elif fault == "malformed" and has_pages and voter_of(sim):
+        voter_of(sim).pager.stored.report_malformed()
+    await trio.sleep(rng.uniform(0.0, 5.0))
+    sim.host.durations_s.clear()
+    for each in cluster.nodes:
+        if not each.is_up:
+            await cluster.start(each)
+    await trio.sleep(rng.uniform(0.0, 4.0))
+
+
+@pytest.mark.parametrize("seed", range(4))
+async def test_random_faults_from_the_migration_on_lose_no_save(autojump_clock, seed, monkeypatch):
+    rng = random.Random(seed)
+    policy = msgspec.structs.replace(TINY, scrub_interval_s=30.0, open_bytes=seed % 2 * 8_000)
+    monkeypatch.setattr("muster.store.paging.policy.PAGING", policy)
+    async with chat_cluster(seed=str(seed), cluster__auto_upgrade=False) as (chat, leader, *_):
+        async with trio.open_nursery() as nursery:
+            for _ in range(4):
+                nursery.start_soon(chat.talk, rng, 0.2)
+            await chat.do(leader, c.Raise(NEWEST))
+            await trio.sleep(rng.uniform(0.0, 0.05))
+            for _ in range(10):
+                await inject_fault(chat, rng)
+            nursery.cancel_scope.cancel()
+        await trio.sleep(policy.scrub_interval_s + 5.0)
+        await chat.check_all_replicas()
+        assert len(chat.cluster.up) == 3
+        assert sum(map(len, chat.acknowledged.values())) > 5 * len(AGENTS)

@@ -1,0 +1,92 @@
+"""SQLite and the simulator's model keep the same contract."""
+
+import contextlib
+import random
+import stat
+
+import pytest
+
+from muster.base.files import DiskFiles
+from muster.store.disk.page_files import PagesDamaged, read_all
+from muster_protocol.errors import StorageCorrupt, StorageError
+from muster_protocol.store.commands import KeyValue
+from muster_protocol.store.pages import seal
+from muster_simulator.machines.disk import SimDisk
+
+
+@pytest.fixture
+def real_files(tmp_path):
+    with contextlib.closing(DiskFiles(tmp_path / "odd ?#% name")) as files:
+        yield files
+
+
+@pytest.fixture(params=["sqlite", "model"])
+def files(request, real_files):
+    return real_files if request.param == "sqlite" else SimDisk(random.Random(1)).mount()
+
+
+def opened(files):
+    return contextlib.closing(files.database("db"))
+
+
+def some_pages(count, size):
+    entries = (KeyValue("k", bytes(size), number, 1, 1, 0.0) for number in range(count))
+    return dict(seal([entry], hash_sum=0, size=size) for entry in entries)
+
+
+def test_reading_creates_no_file(files):
+    with opened(files) as database:
+        assert (database.names(), database.read([b"x"])) == ([], {})
+    assert files.names() == []
+
+
+def test_pages_stay_until_they_are_deleted_and_then_their_space_returns(files):
+    pages = some_pages(600, 3_000)
+    first, *others = pages
+    with opened(files) as database:
+        database.write({first: b"damaged"})
+        database.write(pages)
+    assert files.names() == ["db"]
+    with opened(files) as database:
+        assert sorted(database.names()) == sorted(pages)
+        assert database.read([*pages, b"unknown"]) == pages
+        database.delete([*others, b"unknown"])
+        while database.shrink(0):
+            pass
+        assert database.read(list(pages), is_bulk=True) == {first: pages[first]}
+    assert len(files.read("db")) < 40_000
+    with pytest.raises(StorageError, match="is closed"):
+        database.write(pages)
+
+
+def test_only_the_owner_can_read_the_files(real_files):
+    with opened(real_files) as database:
+        database.write({b"name": b"secret"})
+        modes = [stat.S_IMODE(path.stat().st_mode) for path in real_files.directory.glob("db*")]
+    assert modes == [0o600] * 3
+
+
+@pytest.mark.slow
+def test_a_flipped_bit_in_sqlites_own_structures_is_harmless_or_counts_as_damage(real_files):
+    pages = some_pages(8, 1_500)
+    with opened(real_files) as database:
+        database.write(pages)
+    path = real_files.directory / "db"
+    whole = path.read_bytes()
+    rng = random.Random(1)
+    noticed = 0
+    for offset in rng.sample([at for at, byte in enumerate(whole) if byte or at % 4096 < 16], 400):
+        damaged = bytearray(whole)
+        damaged[offset] ^= 1 << rng.randrange(8)
+        for each in real_files.directory.glob("db*"):
+            each.unlink()
+        path.write_bytes(damaged)
+        with opened(real_files) as database:
+            try:
+                assert read_all(database, "db", list(pages)) == pages
+            except PagesDamaged:
+                noticed += 1
+            with contextlib.suppress(StorageCorrupt):  # any other error would end the daemon
+                database.delete(database.names())
+                database.shrink(0)
+    assert noticed > 50
