@@ -50,7 +50,7 @@ SUBJECTS: Final = {
     "signals": "built_in_signals router_*",
     "simulator": "*_swarm regressions simulate",
     "store": """acknowledged applying bulk_saves commit_news crash_states divergence durability
-        full_* large_writes leases locks raft_* recovery seats splits survivors_* votes witness
+        full_* large_writes leases locks paging raft_* recovery seats splits survivors_* votes witness
         local_reads regressions""",
     "systemd": "unit",
     "testing": "agents",

@@ -12,6 +12,7 @@ from muster_protocol.errors import MusterError
 from muster_protocol.programs.records import STATES, entries_of
 from muster_protocol.store import commands as c
 from muster_protocol.store.versions import NEWEST
+from muster_simulator.cluster import ProcessGone
 from testkit.node_cluster import node_cluster, registry_of
 
 TINY = PagingPolicy(
@@ -20,7 +21,7 @@ TINY = PagingPolicy(
     write_bytes=2_000,
     unwritten_bytes=20_000,
     obsolete_bytes=10_000,
-    scrub_interval_s=600.0,
+    scrub_interval_s=100.0,
 )
 AGENTS = [f"chat/1/{number:02}" for number in range(20)]
 
@@ -76,7 +77,7 @@ class Chat:
         while True:
             await trio.sleep(rng.uniform(0, 2 * pause_s))
             if started := [sim for sim in self.cluster.up if sim.has_started]:
-                with contextlib.suppress(MusterError):  # it was not acknowledged
+                with contextlib.suppress(MusterError, ProcessGone):  # it was not acknowledged
                     work = rng.choice((self.save, self.save, self.check))
                     await work(rng.choice(started), rng.choice(AGENTS))
 
