@@ -102,6 +102,18 @@ def _away_from_home(request: pytest.FixtureRequest, _empty_home: Path) -> Iterat
         yield
 
 
+@pytest.fixture(autouse=True)
+def _repeatable_task_order(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Trio shuffles its tasks. On virtual time, that would be the only part of a test that cannot
+    be repeated. `TASK_ORDER=2` tries another order."""
+    with contextlib.ExitStack() as stack:
+        if "autojump_clock" in request.fixturenames:
+            from muster_simulator.deterministic import seeded_scheduler
+
+            stack.enter_context(seeded_scheduler(os.environ.get("TASK_ORDER", "1")))
+        yield
+
+
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         has_processes = "integration" in item.keywords

@@ -2,13 +2,14 @@
 
 Trio shuffles the tasks of each scheduler turn, so that nobody depends on their order. It takes this
 order from a random generator of its own, and from an unordered set unless a private switch is set.
-Trio provides both controls for such runs (its Hypothesis plugin uses them). Only this function
+Trio provides both controls for such runs (its Hypothesis plugin uses them). Only this module
 touches them, and `tests/unit/simulator/test_deterministic.py` notices if a new trio removes them.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+import contextlib
+from collections.abc import Awaitable, Callable, Iterator
 from typing import TypeVar
 
 import trio
@@ -26,6 +27,13 @@ def run_seeded(work: Callable[[], Awaitable[T]], *, seed: str) -> T:
     Virtual time begins at 0.0. Only one such run may be active in a process. It raises the
     exceptions of `work`.
     """
+    with seeded_scheduler(seed):
+        return trio.run(work, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+@contextlib.contextmanager
+def seeded_scheduler(seed: str) -> Iterator[None]:
+    """During a block, trio takes the order of its tasks from this seed."""
     scheduler = vars(_run)
     private = {
         "_ALLOW_DETERMINISTIC_SCHEDULING": True,
@@ -34,6 +42,6 @@ def run_seeded(work: Callable[[], Awaitable[T]], *, seed: str) -> T:
     before = {name: scheduler[name] for name in private}
     scheduler.update(private)
     try:
-        return trio.run(work, clock=trio.testing.MockClock(autojump_threshold=0))
+        yield
     finally:
         scheduler.update(before)

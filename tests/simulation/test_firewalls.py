@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
+from muster_simulator.deterministic import run_seeded
 from simulation.test_fencing import fenced
 from simulation.test_programs import holder_and_leader, site
 from testkit.control import ask
@@ -46,6 +47,18 @@ async def test_the_leader_hands_over_before_a_program_loses_its_lease(autojump_c
         cluster.fabric.heal_all()
         await trio.sleep(30.0)
         assert (await ask(holder, "status")).word == "HEALTHY"
+
+
+@pytest.mark.parametrize("seed", ["2", "3", "8"])
+def test_that_handover_leaves_time_for_a_renewal_in_any_order_of_tasks(seed):
+    async def seconds_until_handover():
+        async with site() as here:
+            await make_leader(here.cluster, lowest_id(here.cluster))
+            _, leader = await holder_and_leader(here)
+            here.cluster.fabric.firewall(leader.host.ip)
+            return await here.cluster.until(lambda: here.cluster.leader() not in (None, leader))
+
+    assert run_seeded(seconds_until_handover, seed=seed) < 5.4
 
 
 @pytest.mark.parametrize("size", [3, 5])

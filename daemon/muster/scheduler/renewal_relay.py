@@ -46,9 +46,10 @@ if TYPE_CHECKING:
     from muster_protocol.types import Address, NodeId
 
 DIAL_TIMEOUT_S: Final = 2.0
-RENEWAL_TIMEOUT_S: Final = 2.0
-"""After this time without a reply, the voters get new streams. An election takes 1.3 s at
-most."""
+RENEWAL_TIMEOUT_S: Final = 1.8
+"""After this time without a reply, the voters get new streams. An election takes 1.3 s at most.
+Only a renewal checks it, so it is no multiple of their interval: missing it by a hair would cost a
+whole second, and then the lease."""
 
 BACKOFF_MAX_S: Final = 4.0
 """Once the lease is over, the leader may be too busy for handshakes. So the delay between two
