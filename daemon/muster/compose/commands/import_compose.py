@@ -35,7 +35,11 @@ def arguments(parser: Parser) -> None:
         "--env-file", action="append", default=[], metavar="FILE", help="read it instead of .env"
     )
     parser.add_argument(
-        "--profile", action="append", default=[], metavar="P", help="also the services of it"
+        "--profile",
+        action="append",
+        default=[],
+        metavar="P",
+        help="include the services of this Compose profile",
     )
     parser.epilog = HELP
 

@@ -78,7 +78,7 @@ GROUPS = {
     },
     "Monitor and troubleshoot": {
         "status": ("health.status", "show the cluster's health, its problems and how to fix them"),
-        "doctor": ("health.doctor", "diagnose this host and its network, and suggest fixes"),
+        "doctor": ("node.doctor", "diagnose this host and its network, and suggest fixes"),
         "top": ("health.top", "monitor the cluster live in the terminal"),
         "page": ("health.page", "show the URL of the status page (web dashboard)"),
         "alerts": ("health.alerts", "list, silence or test alerts"),

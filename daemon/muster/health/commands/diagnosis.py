@@ -10,7 +10,7 @@ import contextlib
 import os
 import re
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -24,7 +24,7 @@ from muster.base.config.schema import NODE_PORT
 from muster.client.blocking import Client
 from muster.client.errors import SocketForbidden, TimedOut
 from muster.control.cli.requests import Requests
-from muster.health.doctor import state_directory, this_host
+from muster.health.doctor import production, state_directory, this_host
 from muster.health.doctor.findings import CHECKS, Finding, fail, of_problem, ok, skip, warn
 from muster.health.doctor.firewall import check_firewall
 from muster.health.doctor.peer_check import Target
@@ -84,8 +84,10 @@ def examine(
     socket: str | None,
     timeout_s: float | None,
     environ: Mapping[str, str],
+    check_backup: Callable[[str], Finding] | None = None,
 ) -> DoctorReport:
-    """Run all checks. Blocks, for some ten seconds at most.
+    """Run all checks. Blocks, for some ten seconds at most. With `check_backup`, which gets the
+    cluster's id, it also goes through the production checklist.
 
     Errors: UsageError if one of `peers` is not an address.
     """
@@ -115,11 +117,14 @@ def examine(
             reason = "no daemon answers"
         if reason:
             findings.append(skip(check, reason))
+    if check_backup is not None:
+        findings += _production_findings(replies, check_backup, timeout_s or STATUS_TIMEOUT_S)
+    order = (*CHECKS, *production.PRODUCTION_CHECKS)
     verdicts = [str(finding.verdict) for finding in findings]
     return DoctorReport(
         verdict=next((verdict for verdict in ("FAIL", "WARN") if verdict in verdicts), "OK"),
         daemon_runs=replies.error is None,
-        findings=sorted(findings, key=lambda finding: CHECKS.index(finding.check)),
+        findings=sorted(findings, key=lambda finding: order.index(finding.check)),
     )
 
 
@@ -225,6 +230,31 @@ def _daemon_findings(replies: DaemonReplies, loaded: Loaded | None) -> Iterator[
         yield check_release(replies.upgrade)
     if loaded is not None and replies.config is not None:
         yield check_applied(replies.config, loaded)
+
+
+def _production_findings(
+    replies: DaemonReplies, check_backup: Callable[[str], Finding], timeout_s: float
+) -> Iterator[Finding]:
+    status = replies.status
+    if status is None:
+        yield warn("voters", "the production checklist needs a daemon", "systemctl start musterd")
+        yield from (skip(check, "no daemon answers") for check in production.PRODUCTION_CHECKS[1:])
+        return
+    yield production.check_voters(status)
+    yield production.check_boot(has_worker=status.failover is not None)
+    yield check_backup(status.cluster)
+    if replies.config is None:
+        reason = "the daemon does not show its settings"
+        yield from (skip(check, reason) for check in ("alerts", "alert-ping"))
+    else:
+        yield from production.check_alerts(replies.config)
+    try:
+        with Client(replies.socket, timeout_s=timeout_s, name="muster doctor") as client:
+            listed = client.programs.list()
+    except MusterError as error:
+        yield from (skip(check, str(error)) for check in ("workers", "placement", "health-checks"))
+    else:
+        yield from production.check_programs(listed)
 
 
 def check_keepers(status: m.StatusResult) -> Finding:

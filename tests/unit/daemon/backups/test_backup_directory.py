@@ -8,6 +8,7 @@ import msgspec
 import pytest
 
 from muster.backups.commands import manifest as m
+from muster.backups.commands.freshness import check_backup
 from muster.store.commands.contents import Contents
 from muster_protocol.errors import LocalError, StorageCorrupt
 
@@ -94,3 +95,19 @@ def test_keep_deletes_no_newest_copy_of_a_part_that_the_new_backup_lacks(tmp_pat
     empty = night(tmp_path, 3, is_complete=False, lacks="ab")
     assert m.prune(empty, 1) == [older]
     assert m.prune(night(tmp_path, 4, is_complete=False, has="a", lacks="b"), 1) == [newer, empty]
+
+
+def test_the_doctor_wants_a_recent_and_complete_backup_of_this_cluster(tmp_path: Path) -> None:
+    def verdict(day: int, cluster: str = "a", directory: Path = tmp_path) -> str:
+        return check_backup(str(directory), cluster, wall=day * 86_400.0).verdict
+
+    assert verdict(1) == verdict(1, directory=tmp_path / "absent") == "WARN"
+    night(tmp_path, 1, is_complete=False)
+    assert verdict(1) == "WARN"
+    complete = night(tmp_path, 2)
+    assert (verdict(3), verdict(3, "b")) == ("OK", "WARN")
+    night(tmp_path, 5, is_complete=False)
+    assert verdict(5) == "WARN"
+    (complete / m.MANIFEST).write_text("{")
+    assert verdict(3) == "WARN"
+    assert check_backup(None, "a", wall=0.0).verdict == "SKIP"

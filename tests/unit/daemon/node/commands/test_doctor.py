@@ -11,9 +11,9 @@ import pytest
 
 from muster.base.config.secret_file import write_secret_file
 from muster.health.commands.diagnosis import DoctorReport
-from muster.health.commands.doctor import report_view as view
-from muster.health.doctor import state_directory
+from muster.health.doctor import production, state_directory
 from muster.health.doctor.findings import CHECKS, fail, ok, skip, warn
+from muster.node.commands.doctor import report_view as view
 from muster_protocol.base.crypto.keyring import format_secrets
 from muster_protocol.control.connection import Code, Failure
 from muster_protocol.control.methods import (
@@ -25,6 +25,7 @@ from muster_protocol.control.methods import (
     Problem,
     UpgradeResult,
 )
+from muster_protocol.control.programs import ProgramsResult
 from testkit.commandline import Outcome, muster
 from testkit.fake_daemon import NODE, SILENCE, FakeDaemon, a_member, a_status, members
 
@@ -319,4 +320,39 @@ def test_what_is_wrong_comes_first_and_the_rest_in_a_line_for_each_reason() -> N
 def test_the_document_has_each_check_and_no_other() -> None:
     text = (ROOT / "docs/reference/doctor-checks.md").read_text(encoding="utf-8")
     documented = re.findall(r"^\| `([a-z-]+)` \|", text, flags=re.MULTILINE)
-    assert documented == list(CHECKS)
+    assert documented == [*CHECKS, *production.PRODUCTION_CHECKS]
+
+
+def test_the_checklist_has_each_production_check() -> None:
+    text = (ROOT / "docs/start/production-checklist.md").read_text(encoding="utf-8")
+    assert re.findall(r"(?m)^\| `([a-z-]+)` \|", text) == list(production.PRODUCTION_CHECKS)
+
+
+@pytest.mark.parametrize(
+    ("listed", "workers"),
+    [
+        (ProgramsResult(is_held=False, programs=[], hosts=[]), "WARN"),
+        (Failure(0, Code.NOT_QUORATE, "no quorum"), "SKIP"),
+    ],
+)
+def test_production_adds_its_checks(
+    daemon: FakeDaemon, config: Path, listed: ProgramsResult | Failure, workers: str
+) -> None:
+    well(daemon, config)
+    daemon.answers("programs.list", listed)
+    outcome = at(daemon, "--production", "--backups", str(config.parent), "--json")
+    verdicts = {each["check"]: each["verdict"] for each in outcome.json["findings"]}
+    assert tuple(check for check in verdicts if check not in CHECKS) == production.PRODUCTION_CHECKS
+    assert [verdicts[each] for each in ("workers", "alerts", "backup")] == [workers, "WARN", "WARN"]
+    assert outcome.code == 0
+
+
+def test_a_host_without_a_daemon_is_not_ready_for_production(config: Path) -> None:
+    environ = {"MUSTER_SOCKET": str(config.with_name("none"))}
+    outcome = muster("doctor", "--production", "--config", str(config), environ=environ)
+    assert re.search(r"(?m)^WARN .*the production checklist needs a daemon", outcome.out)
+
+
+def test_backups_are_refused_without_production(daemon: FakeDaemon) -> None:
+    outcome = at(daemon, "--backups", "backups")
+    assert (outcome.code, "needs --production" in outcome.stderr) == (2, True)

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import time
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from muster.control.cli.context import Command, Context, Exit
 from muster.control.cli.render import Block, Styled
+from muster_protocol.errors import UsageError
 
 if TYPE_CHECKING:
     import argparse
@@ -17,6 +20,7 @@ EXAMPLES = """
 muster doctor                                        # this host's daemon and configuration
 muster doctor --config muster.toml                   # also before the first start
 muster doctor --peer 192.0.2.7 192.0.2.8             # check these nodes as well
+muster doctor --production --backups /srv/backups    # also the production checklist
 muster doctor --json | jq '.findings[] | select(.verdict == "FAIL")'
 """
 
@@ -45,17 +49,32 @@ def arguments(parser: Parser) -> None:
         metavar="ADDRESS",
         help="other nodes to check, in addition to members and cluster.join",
     )
+    parser.add_argument(
+        "--production",
+        action="store_true",
+        help="also check voters, alerts, health checks and the rest of the production checklist",
+    )
+    parser.add_argument(
+        "--backups",
+        metavar="DIR",
+        help="with --production: check that this directory has a recent backup",
+    )
 
 
 def run(args: argparse.Namespace, context: Context) -> int:
+    from muster.backups.commands.freshness import check_backup
     from muster.health.commands.diagnosis import examine
 
+    if args.backups is not None and not args.production:
+        raise UsageError("--backups needs --production")
+    check = partial(check_backup, args.backups, wall=time.time())
     report = examine(
         config=args.config,
         peers=args.peer,
         socket=args.socket,
         timeout_s=args.timeout,
         environ=context.environ,
+        check_backup=check if args.production else None,
     )
     context.show(report, report_view)
     return Exit.FAILED if report.verdict == "FAIL" else Exit.OK
