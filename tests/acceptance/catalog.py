@@ -84,6 +84,12 @@ TESTS: Final = {
         is_by_name=True,
         needs_quiet=True,
     ),
+    "tutorial": Acceptance(
+        needs_root=True,
+        packages=("iproute2", "debootstrap", "systemd-container"),
+        is_by_name=True,
+        needs_quiet=True,
+    ),
     "postgres": Acceptance(
         "--short --only faults,daemons,clients,backup",
         True,

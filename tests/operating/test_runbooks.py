@@ -18,7 +18,7 @@ DOCS = Path(__file__).parents[2] / "docs" / "operating"
 FIRST = DOCS / "../start/first-cluster.md"
 HOSTS = ["web1", "web2", "web3", "web4"]
 TOGETHER = [
-    ["../start/first-cluster", "hosts", "monitoring"],
+    ["hosts", "monitoring"],
     ["backup", "../reference/backup-details", "recovery", "cluster-secret", "upgrade", "discovery"],
 ]
 """Pages that run one after the other on the same hosts. Each finds a cluster of web1, web2 and web3
@@ -42,7 +42,8 @@ def hosts(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Site]:
 
 
 def founding_steps() -> list[Step]:
-    """What makes the cluster that other pages begin with."""
+    """What makes the cluster that other pages begin with. The rest of that page needs workers
+    under systemd, so tests/acceptance/tutorial.py follows it."""
     text = FIRST.read_text()
     until = text.index("\n## 4. ")
     return list(steps_of(text[:until]))
@@ -50,9 +51,8 @@ def founding_steps() -> list[Step]:
 
 @pytest.mark.parametrize("pages", TOGETHER, ids=lambda pages: Path(pages[0]).name)
 def test_runbooks_do_what_they_say(pages: list[str], hosts: Site) -> None:
-    if Path(pages[0]).name != FIRST.stem:
-        for step in founding_steps():
-            run_step(hosts, step)
+    for step in founding_steps():
+        run_step(hosts, step)
     for page in pages:
         print(f"{page}.md")  # before the line number of a failure
         for step in steps_of((DOCS / f"{page}.md").read_text()):

@@ -95,6 +95,12 @@ def test_the_contents_and_the_site_list_each_page_in_the_same_order() -> None:
     assert [ROOT / page for page in navigation if ROOT / page in listed] == listed
 
 
+def test_two_sites_shows_the_file_of_its_example() -> None:
+    page = (DOCS / "start/two-sites.md").read_text(encoding="utf-8")
+    ((name, shown),) = re.findall(r"```yaml\n# (\S+)\n(.*?)```", page, flags=re.DOTALL)
+    assert (ROOT / "examples/two-sites" / name).read_text(encoding="utf-8") == shown
+
+
 def test_no_example_kills_processes_by_a_pattern() -> None:
     assert [page for page in PAGES if re.search(r"\b(pkill|killall)\b", page.read_text())] == []
 
