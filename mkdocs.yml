@@ -50,9 +50,10 @@ nav:
       - Concepts: docs/start/concepts.md
       - First cluster: docs/start/first-cluster.md
       - Two sites: docs/start/two-sites.md
+      - Production checklist: docs/start/production-checklist.md
   - Run programs:
-      - Services: docs/programs/services.md
-      - Deployments: docs/programs/deployments.md
+      - Services ★: docs/programs/services.md
+      - Deployments ★: docs/programs/deployments.md
       - Placement: docs/programs/placement.md
       - GPUs: docs/programs/gpus.md
       - Jobs: docs/programs/jobs.md
@@ -62,9 +63,8 @@ nav:
       - Exec: docs/programs/exec.md
       - Compose projects: docs/programs/compose-projects.md
       - Compose files: docs/programs/compose-files.md
-      - Web stack: docs/programs/web-stack.md
       - Routes: docs/programs/routes.md
-      - Volumes: docs/programs/volumes.md
+      - Volumes ★: docs/programs/volumes.md
       - Large volumes: docs/programs/large-volumes.md
       - Snapshots: docs/programs/snapshots.md
       - Change a volume's engine: docs/programs/conversion.md
@@ -96,6 +96,7 @@ nav:
       - Votes: docs/python/votes.md
       - Variables: docs/python/variables.md
       - Examples: examples/README.md
+      - Web stack: examples/web-stack/README.md
       - Web shop: examples/webshop/README.md
       - Chat: examples/chat/README.md
       - DSPy: examples/tuning/README.md
@@ -115,9 +116,9 @@ nav:
       - Discovery: docs/operating/discovery.md
       - Upgrade: docs/operating/upgrade.md
       - Monitoring: docs/operating/monitoring.md
-      - Alerts: docs/operating/alerts.md
+      - Alerts ★: docs/operating/alerts.md
       - Host health: docs/operating/host-health.md
-      - Backup: docs/operating/backup.md
+      - Backup ★: docs/operating/backup.md
       - Network partitions: docs/operating/network-partitions.md
       - Recovery: docs/operating/recovery.md
       - Outages: docs/operating/outages.md
@@ -138,12 +139,20 @@ nav:
       - Events: docs/reference/events.md
       - Metrics: docs/reference/metrics.md
       - Exit codes: docs/reference/exit-codes.md
+      - Environment variables: docs/reference/environment-variables.md
+      - Cron equivalents: docs/reference/cron-equivalents.md
+      - Compatibility: docs/reference/compatibility.md
       - Glossary: docs/reference/glossary.md
       - Programs:
           - Program details: docs/reference/program-details.md
           - Container details: docs/reference/container-details.md
           - Route details: docs/reference/route-details.md
           - Volume details: docs/reference/volume-details.md
+          - Group details: docs/reference/group-details.md
+          - Exec details: docs/reference/exec-details.md
+          - btrfs details: docs/reference/btrfs-details.md
+          - Blob details: docs/reference/blob-details.md
+          - PostgreSQL details: docs/reference/postgresql-details.md
       - Python:
           - Agent details: docs/reference/agent-details.md
           - Argument types: docs/reference/argument-types.md
@@ -155,6 +164,7 @@ nav:
           - Cluster details: docs/reference/cluster-details.md
           - Access details: docs/reference/access-details.md
           - Alert details: docs/reference/alert-details.md
+          - Monitoring details: docs/reference/monitoring-details.md
           - Diagnostics: docs/reference/diagnostics.md
           - Backup details: docs/reference/backup-details.md
           - systemd units: docs/reference/systemd-units.md
@@ -172,6 +182,7 @@ nav:
       - Add a component: docs/internals/add-a-component.md
       - Scenario files: docs/internals/scenario-files.md
       - Experiments: docs/internals/experiments.md
+      - Run the benchmarks: docs/internals/run-the-benchmarks.md
       - Contributing: CONTRIBUTING.md
       - Style: STYLE.md
       - Changelog: CHANGELOG.md

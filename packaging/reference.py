@@ -20,7 +20,7 @@ from muster_protocol.base import features
 
 FOLDER: Final = ROOT / "docs/reference"
 NOTICE: Final = "<!-- Generated from the code by `make docs`. Do not edit. -->"
-UPGRADE: Final = ROOT / "docs/operating/upgrade.md"
+COMPATIBILITY: Final = ROOT / "docs/reference/compatibility.md"
 WORKERS: Final = {0: "any", 3: "0.4", 5: "0.4", 6: "0.5", 7: "0.6"}
 """The first release whose worker has at least this version."""
 
@@ -38,14 +38,14 @@ def pages() -> dict[str, str]:
     }
 
 
-def upgrade_page() -> str:
-    """The upgrade page, with a current table of features after its notice."""
+def compatibility_page() -> str:
+    """The page on compatibility, with a current table of features after its notice."""
     rows = [
         (each.name, str(each.cluster_version or "any"), WORKERS[each.worker_version])
         for each in vars(features).values()
         if isinstance(each, features.Feature) and (each.cluster_version or each.worker_version)
     ]
-    blocks = UPGRADE.read_text(encoding="utf-8").split("\n\n")
+    blocks = COMPATIBILITY.read_text(encoding="utf-8").split("\n\n")
     blocks[blocks.index(NOTICE) + 1] = table(("feature", "cluster version", "worker"), rows)
     return "\n\n".join(blocks)
 
@@ -155,7 +155,7 @@ def _fields(fields: Mapping[str, str]) -> str:
 
 
 def main() -> None:
-    UPGRADE.write_text(upgrade_page(), encoding="utf-8")
+    COMPATIBILITY.write_text(compatibility_page(), encoding="utf-8")
     FOLDER.mkdir(exist_ok=True)
     for name, text in pages().items():
         (FOLDER / name).write_text(text, encoding="utf-8")

@@ -172,7 +172,7 @@ def page() -> Iterator[str]:
     """The blocks of the page."""
     yield "# Python API"
     yield (
-        "This page defines the [public API](../operating/upgrade.md#what-stays-compatible) of "
+        "This page defines the [public API](compatibility.md#what-stays-compatible) of "
         "`muster` and `muster.testing`. The client is shown as "
         "`muster.connect()` returns it, for asyncio and trio. `muster.Client` has the same members "
         "without `await` and `async`. To learn the API, begin with "

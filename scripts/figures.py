@@ -16,7 +16,12 @@ from testkit.recording import RESULTS, Record, read
 Records = Mapping[str, Record]
 
 ROOT: Final = Path(__file__).resolve().parents[1]
-PAGES: Final = ("README.md", "docs/trust/benchmarks.md", "docs/trust/comparison.md")
+PAGES: Final = (
+    "README.md",
+    "docs/trust/benchmarks.md",
+    "docs/internals/run-the-benchmarks.md",
+    "docs/trust/comparison.md",
+)
 MARKED: Final = re.compile(r"(<!-- figures: ([\w-]+) -->\n).*?(<!-- end -->)", re.DOTALL)
 
 NAMES: Final = {"ray": "Ray", "celery": "Celery", "dramatiq": "Dramatiq", "postgres": "PostgreSQL"}
@@ -418,9 +423,10 @@ def conditions(records: Records) -> str:
         "Machine": {each.machine for each in runs},
         "Date": {each.date for each in runs},
         "Versions, as the programs report them": {
-            f"{NAMES.get(name, name)} {version}"
+            part
             for each in runs
             for name, version in each.versions.items()
+            for part in f"{NAMES.get(name, name)} {version}".split(", ")
         },
         "Failed benchmarks": {name for name in records if records[name].failures} or {"none"},
     }

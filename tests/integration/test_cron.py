@@ -49,7 +49,7 @@ with open({log!r}, "a") as log:
 """
 
 ADDED = ("USER", "PYTHONUNBUFFERED", "MUSTER_PROGRAM", "MUSTER_NODE")
-"""By muster, as docs/reference/program-details.md says."""
+"""By muster, as docs/reference/cron-equivalents.md says."""
 
 VARIABLES = [
     'A=say "hi"', "A='say \"hi\"'", "A=ssh -i '/root/my key'", 'A=" x "  ', 'A=""', "A = b  c \t",

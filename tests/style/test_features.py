@@ -54,8 +54,8 @@ def test_a_bare_comparison_is_found(line: str) -> None:
     assert BARE.search(line)
 
 
-def test_the_upgrade_page_has_the_current_table(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_compatibility_page_has_the_current_table(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(ROOT / "packaging")
     reference = importlib.import_module("reference")
-    page = reference.UPGRADE.read_text(encoding="utf-8")
-    assert page == reference.upgrade_page(), "run `make docs`"
+    page = reference.COMPATIBILITY.read_text(encoding="utf-8")
+    assert page == reference.compatibility_page(), "run `make docs`"

@@ -30,7 +30,7 @@ def test_the_pages_are_those_that_the_code_gives(monkeypatch: pytest.MonkeyPatch
     reference = importlib.import_module("reference")
     made = reference.pages()
     generated = [path.name for path in REFERENCE.iterdir() if reference.NOTICE in page(path.name)]
-    assert sorted(made) == sorted(generated)
+    assert sorted([*made, reference.COMPATIBILITY.name]) == sorted(generated)
     assert [name for name in made if made[name] != page(name)] == [], "run `make docs`"
 
 

@@ -1,4 +1,4 @@
-"""Three hosts follow docs/programs/web-stack.md, and must print what it shows.
+"""Three hosts follow examples/web-stack/README.md, and must print what it shows.
 
 Meanwhile, a client outside the hosts places orders over TLS, and keeps a ledger of the replies. It
 trusts only the root certificate that the page exports. After each section, the database is compared
@@ -32,7 +32,7 @@ from systemd.worker import ADDRESS
 from testkit.page_files import BLOCK, write_block
 from testkit.transcripts import Step, matches, steps_of
 
-PAGE: Final = Path(__file__).parents[2] / "docs/programs/web-stack.md"
+PAGE: Final = Path(__file__).parents[2] / "examples/web-stack/README.md"
 HOST_NAMES: Final = ("web1", "web2", "web3")
 NAME: Final = "shop.example.org"
 SHOWN_ADDRESS: Final = "192.0.2.100"

@@ -1,4 +1,4 @@
-"""Stand-ins for the images that docs/programs/web-stack.md names, made of Debian's programs."""
+"""Stand-ins for the images in examples/web-stack/README.md, made of Debian's programs."""
 
 from __future__ import annotations
 
