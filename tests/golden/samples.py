@@ -20,7 +20,7 @@ from muster_protocol.control.store import VoteResult
 from muster_protocol.membership import announcement, peers, topology
 from muster_protocol.signals.signal import Signal
 from muster_protocol.store import bootstrap as founding
-from muster_protocol.store import commands, history, votes
+from muster_protocol.store import commands, history, page_messages, pages, slices, votes
 from muster_protocol.store.raft.witness import Promises
 from muster_protocol.types import Address, NodeId, Priority, Scope
 
@@ -57,6 +57,10 @@ SIGNAL: Final = Signal(
     causation="id-0",
     trace="t",
     sequence=12,
+)
+
+PAGE_NAME, PAGE = pages.seal(
+    [commands.KeyValue("\0states/a", b"v", 3, 2, 1, 1.5)], hash_sum=5, size=74
 )
 
 SAMPLES: Final[Mapping[str, tuple[Any, ...]]] = {
@@ -148,9 +152,20 @@ SAMPLES: Final[Mapping[str, tuple[Any, ...]]] = {
             (
                 commands.Command("5" * 32, 14, 8, 1.5, commands.Purge((), ("p/",))),
                 commands.Command("5" * 32, 15, 8, 1.5, commands.Summarize("a/", "a/b", 7)),
+                commands.Command("5" * 32, 17, 8, 1.5, commands.ListPlans("a/", "a/b", 7)),
                 commands.Command("5" * 32, 16, 8, 1.5, commands.Measure()),
             ),
         ),
+    ),
+    "pages-1.7": (
+        page_messages.PagesWanted([PAGE_NAME]),
+        page_messages.FreshSnapshotWanted(9),
+        page_messages.DiskStateWanted(),
+    ),
+    "page-1.7": (
+        {PAGE_NAME: PAGE},
+        slices.DirectorySlice([""], [PAGE_NAME]),
+        slices.UsageSlice({"a": 74}, {"a": {"c0": 1}}),
     ),
     "forward-1.7": (
         commands.Committed(

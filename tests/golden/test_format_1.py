@@ -26,7 +26,7 @@ from muster_protocol.control.store import VoteResult
 from muster_protocol.membership import announcement, peers, topology
 from muster_protocol.signals.signal import Signal
 from muster_protocol.store import bootstrap as founding
-from muster_protocol.store import commands, history, votes
+from muster_protocol.store import commands, history, page_messages, votes
 from muster_protocol.store.raft.witness import Promises
 
 GOLDEN = Path(__file__).with_name("format_1.txt")
@@ -49,6 +49,7 @@ DECODED_AS: dict[str, Any] = {
     "forward-1.1": commands.ForwardMessage | commands.MessageBundle,
     "forward-1.2": commands.ForwardMessage | commands.MessageBundle,
     "forward-1.7": commands.ForwardMessage | commands.MessageBundle,
+    "pages-1.7": page_messages.PageRequest,
     "watch-1.2": history.WatchKeys,
     "changes-1.2": history.Page | history.Forgotten,
     "enlist": raft.EnlistMessage,

@@ -49,7 +49,7 @@ class Saver:
 
     def stored(self):
         assert all(self.store.entry(key) for key in NEIGHBOURS)
-        found = self.store.capture().entries.values()
+        found = self.store.capture().all_entries()
         return {each.key[len(PREFIX) :]: each.value for each in found if PREFIX in each.key}
 
 

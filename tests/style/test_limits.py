@@ -51,10 +51,10 @@ def daemon(name: str) -> Any:
     return operator.attrgetter(constant)(importlib.import_module(f"muster.{module}"))
 
 
-def reserved(prefix, *, is_upkeep=False):
+def reserved(prefix):
     """The capacity beyond the store's limit for records of this kind."""
     limit = limits.STORE_BYTES_MAX
-    change = {"exists": True, "growth": 1, "is_upkeep": is_upkeep}
+    change = {"exists": True, "growth": 1, "is_upkeep": False}
     version = features.QUOTAS.cluster_version
     return reserve.limit_for(prefix, **change, limit=limit, version=version) - limit
 
@@ -173,10 +173,12 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
             for fraction in ("OPEN_SOCKETS_FRACTION", "USER_FRACTION")],
     },
     "Store": {
-        "keys and entries in the store": [limits.STORE_KEYS_MAX],
-        "size of the store": [limits.STORE_BYTES_MAX, FULL_PERCENT, reserved("\0places/"),
-                              reserved("\0states/"),
-                              reserved("\0code/") - reserved("\0states/", is_upkeep=True)],
+        "size of the store": [limits.STORE_LIMIT_BYTES, limits.STORE_LIMIT_BYTES_MAX, FULL_PERCENT,
+                              100 * reserved("\0places/") // limits.STORE_BYTES_MAX],
+        "keys and records in memory": [limits.STORE_BYTES_MAX, limits.STORE_KEYS_MAX],
+        "agents' data that waits for the leader's disk": [
+            daemon("store.paging.policy:PAGING").unwritten_bytes],
+        "leader's database hangs": [daemon("store.paging.applier:STALL_S")],
         "states and entries of one program": [],
         "key": [limits.KEY_BYTES_MAX],
         "value": [limits.VALUE_BYTES_MAX],

@@ -281,7 +281,7 @@ class StoreClients:
             model.apply(command)
         for replica in self._replicas:
             replica.apply(len(self.cluster.log))
-            held = replica.registry.capture().entries.items()
+            held = ((each.key, each) for each in replica.registry.capture().all_entries())
             entries = {key: (entry.revision, entry.value) for key, entry in held}
             model.compare("a replica", replica.registry.revision, entries)
         self._check_guarded(model)

@@ -342,7 +342,7 @@ async def test_throttled_changes_keep_their_rate_and_the_leaders_own_pass(
     waiting = Waiting()
     batches = waiting.engine.batches
     nursery.start_soon(waiting.proposals.run)
-    waiting.proposals.is_throttled = True
+    waiting.proposals.bytes_s_max = THROTTLED_BYTES_S
     waiting.begin(*range(20), value=bytes(VALUE_BYTES_MAX))
     await trio.sleep(0.45)
     assert sum(map(len, batches[:-1])) < 0.45 * THROTTLED_BYTES_S < sum(map(len, batches))

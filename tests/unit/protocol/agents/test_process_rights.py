@@ -7,7 +7,6 @@ import pytest
 
 from muster_protocol.agents import link
 from muster_protocol.agents.process_rights import ProcessRights
-from muster_protocol.agents.state import has_saved
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.errors import Refused
 from muster_protocol.programs.records import STATES
@@ -68,7 +67,7 @@ def test_the_signals_of_muster_itself_need_use_for_all_names() -> None:
 def test_the_leader_survives_a_state_that_no_agent_could_have_saved() -> None:
     store = Registry()
     store.apply(Command("0" * 32, 1, 0, 0.0, Put(STATES + "cart", b"\xc1")))
-    assert has_saved(store.read, "cart", "abc")
+    assert store.usage.has_saved("cart", "abc")
 
 
 def test_workers_and_daemons_of_two_releases_read_each_others_hello() -> None:

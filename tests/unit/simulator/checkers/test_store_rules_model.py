@@ -66,7 +66,7 @@ def test_the_registry_does_what_the_model_says(log: list[Command]) -> None:
     for command in (Command("3" * 32, 1, 0, 0.0, Raise(2)), *log):
         registry.apply(command)
         model.apply(command)
-    held = {key: (e.revision, e.value) for key, e in registry.capture().entries.items()}
+    held = {e.key: (e.revision, e.value) for e in registry.capture().all_entries()}
     model.compare("the registry", registry.revision, held)
     watched = WatchedKeys("a watcher", "")
     watched.received(registry.history.page(0))

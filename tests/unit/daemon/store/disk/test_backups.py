@@ -13,7 +13,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from muster.store.commands.contents import contents_of, outline_of
+from muster.store.commands.contents import Contents, outline_of
 from muster.store.disaster_recovery import state_of
 from muster.store.disk.backups import BackupFileHeader, read_backup, write_backup
 from muster_protocol.errors import LocalError, StorageCorrupt
@@ -142,7 +142,7 @@ def test_a_backup_is_checked_without_its_data_in_memory(tmp_path: Path) -> None:
     for number in range(100):
         registry.apply(Command("1" * 32, number + 1, 0, 1.0, Put(f"k{number}", bytes(140_000))))
     path = backup_in(tmp_path, registry)
-    expected = contents_of(registry)
+    expected = Contents(keys=100)
     tracemalloc.start()
     try:
         _, contents = outline_of(read_backup(path))
