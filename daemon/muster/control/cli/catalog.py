@@ -78,7 +78,7 @@ GROUPS = {
     },
     "Monitor and troubleshoot": {
         "status": ("health.status", "show the cluster's health, its problems and how to fix them"),
-        "doctor": ("health.doctor", "diagnose this host and its network, and suggest fixes"),
+        "doctor": ("node.doctor", "diagnose this host and its network, and suggest fixes"),
         "top": ("health.top", "monitor the cluster live in the terminal"),
         "page": ("health.page", "show the URL of the status page (web dashboard)"),
         "alerts": ("health.alerts", "list, silence or test alerts"),
@@ -135,7 +135,7 @@ GROUPS = {
             "show the sources of peer discovery and what they found",
         ),
         "raft": ("store.raft", "show the Raft leader and voters, change them or recover quorum"),
-        "store": ("store.store", "back up, restore or verify only the key-value store"),
+        "store": ("store.store", "back up, restore or verify the store, or set its limit"),
         "bootstrap": ("store.raft", "reset a cluster creation that is stuck"),
         "components": ("node.node", "list the daemon's internal components (old name: agents)"),
     },
