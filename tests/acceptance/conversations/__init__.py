@@ -1,0 +1,1 @@
+"""The acceptance test `conversations`: far more data of agents than fits a daemon's memory."""
