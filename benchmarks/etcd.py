@@ -86,7 +86,9 @@ def main() -> int:
     default = [f"{clients}/3" for clients in CLIENTS] + [f"{n}/each" for n in CLIENTS if n > 3]
     parser.add_argument("--cells", nargs="+", default=default, metavar="CLIENTS/CONNECTIONS")
     parser.add_argument("--at", choices=("leader", "all"), default="leader", help="who is asked")
-    parser.add_argument("--release", action="store_true", help=f"take turns with {RELEASE}")
+    third = parser.add_mutually_exclusive_group()
+    third.add_argument("--release", action="store_true", help=f"take turns with {RELEASE}")
+    third.add_argument("--commit", default="", help="take turns with this commit")
     add_record_option(parser)
     arguments = parser.parse_args()
     if lacking := missing():
@@ -95,21 +97,22 @@ def main() -> int:
     if strange := [text for text in arguments.cells if not re.fullmatch(r"\d+/(\d+|each)", text)]:
         parser.error(f"--cells {strange[0]}: CLIENTS/CONNECTIONS, such as 256/3 or 256/each")
     cells = [Cell.read(text, size) for size in arguments.values for text in arguments.cells]
-    sides = [side for side in SIDES if arguments.release or side != RELEASE]
+    commit = RELEASE if arguments.release else arguments.commit
+    sides = [side for side in ("muster", commit, "etcd") if side]
     runs: Runs = {cell: {side: [] for side in sides} for cell in cells}
     syncs: list[float] = []
     loads: list[float] = []
     try:
         with (
             recording("etcd", arguments, round_s=arguments.seconds) as record,
-            compiled_release() if arguments.release else contextlib.nullcontext() as release,
+            compiled_release(commit) if commit else contextlib.nullcontext() as release,
         ):
             record.versions["etcd"] = version()
             for number in range(arguments.rounds):
                 loads.append(os.getloadavg()[0])
                 syncs += sync_times()
                 record.add("disk", sync_ms=1e3 * statistics.median(syncs[-SYNCS:]))
-                with all_clusters(release) as clusters:
+                with all_clusters(release, commit) as clusters:
                     one_round(clusters, arguments, number, runs, record)
     except MusterError as error:
         print(f"bench etcd: {error}", file=sys.stderr)
@@ -132,7 +135,7 @@ def sync_times() -> list[float]:
 
 
 @contextlib.contextmanager
-def all_clusters(release: Path | None) -> Iterator[dict[str, Any]]:
+def all_clusters(release: Path | None, commit: str = RELEASE) -> Iterator[dict[str, Any]]:
     """A new cluster of each side, on the same disk. Errors: LocalError."""
     with (
         tempfile.TemporaryDirectory(prefix="muster-bench-") as directory,
@@ -142,11 +145,11 @@ def all_clusters(release: Path | None) -> Iterator[dict[str, Any]]:
         theirs.wait_for_leader()
         with (
             three_nodes(Path(directory, "muster"), "127.0.78") as ours,
-            three_nodes(Path(directory, RELEASE), "127.0.80", release)
+            three_nodes(Path(directory, "earlier"), "127.0.80", release)
             if release
             else contextlib.nullcontext() as earlier,
         ):
-            yield {"muster": ours, RELEASE: earlier, "etcd": theirs}
+            yield {"muster": ours, commit: earlier, "etcd": theirs}
 
 
 def one_round(
@@ -177,7 +180,7 @@ def measure(side: str, cluster: Any, cell: Cell, arguments: argparse.Namespace) 
     leader = cluster.wait_for_leader()
     asked = [leader] if arguments.at == "leader" else cluster.nodes
     command = [
-        sys.executable, str(LOAD), "--side", WIRE[side],
+        sys.executable, str(LOAD), "--side", WIRE.get(side, "muster"),
         "--sockets", *(str(node.socket) for node in asked),
         "--pids", *(str(node.pid) for node in cluster.nodes),
         "--clients", str(cell.clients),
