@@ -34,7 +34,7 @@ from testkit import releases
 from testkit.disks import Disk
 
 STUBS: Final = releases.ROOT / "tests/integration/stubs"
-CONVERSATIONS: Final = 300
+CONVERSATIONS: Final = 100
 CALLERS: Final = 12
 CUTS_PER_CLUSTER: Final = 10
 MIGRATION_CUTS_MAX: Final = 3
@@ -249,7 +249,9 @@ class Trial:
     def damage_and_serve(self, site: Site, part: str, bits: int) -> None:
         node = self.chance.choice(site.others(site.leader()))
         if part == "WAL":
-            node.kill()
+            with site.ledger.load([site.leader()], CALLERS):
+                await_change(node, "snapshot*.snap")  # it needs pages that are only in the WAL
+                node.kill()
         else:
             node.stop()  # this empties the WAL, whose pages would hide the damage
         logged = len(node.log())

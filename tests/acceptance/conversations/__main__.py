@@ -106,10 +106,12 @@ class Trial:
         if saved.exists():
             ledger.counts = json.loads(saved.read_text())
         with contextlib.ExitStack() as stack:
-            cluster = LocalCluster(directory, 3, network=network)
+            cluster = LocalCluster(directory, 3, founders=1, network=network)
             for node in cluster.nodes:
                 self.groups[node] = stack.enter_context(limited(UNIT_BYTES_MAX))
             site = Site(stack.enter_context(cluster), ledger, self._start)
+            if not saved.exists():
+                del site.nodes[1:]  # an import costs each voter far more than a catch-up
             site.boot(*site.nodes)
             try:
                 yield site
@@ -186,7 +188,13 @@ class Trial:
                 with self.watched("import") if site is self.large else contextlib.nullcontext():
                     site.fill()
                 saved.write_text(json.dumps(site.ledger.counts))
-            site.await_voters(BULK_TIMEOUT_S)
+                site.nodes = site.cluster.nodes
+                site.boot(*site.nodes[1:])
+            with self.watched("two join") if site is self.large else contextlib.nullcontext():
+                with site.leader().client() as client:
+                    client.call("raft.voters", size=3)
+                site.await_voters(BULK_TIMEOUT_S)
+            command(site.leader(), "start", NAME)
             await_balance(site)
         self.report(
             "store, MiB", answer_of(self.large.leader(), "states.usage").store_bytes / 2**20

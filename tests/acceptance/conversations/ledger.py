@@ -61,9 +61,10 @@ class Ledger:
             f"{start + at // size:06}": text[at : at + size] for at in range(0, len(text), size)
         }
 
-    def lines(self) -> Iterator[bytes]:
-        """All conversations, for an import."""
-        for key, count in self.counts.items():
+    def lines(self, keys: Sequence[str]) -> Iterator[bytes]:
+        """These conversations, for an import."""
+        for key in keys:
+            count = self.counts[key]
             entries = self._entries(key, count - MESSAGES, count)
             yield msgspec.json.encode({"key": key, "state": {"count": count}, "entries": entries})
 

@@ -7,6 +7,7 @@ import functools
 import subprocess
 import sys
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -18,6 +19,7 @@ from testkit.daemons import answer_of
 
 T = TypeVar("T")
 
+PART: Final = 200
 TIMEOUT_S: Final = 120.0
 BULK_TIMEOUT_S: Final = 1800.0
 """For work that takes longer with more data."""
@@ -51,7 +53,7 @@ class Site:
     ) -> None:
         """`start` starts a daemon."""
         self.cluster = cluster
-        self.nodes = cluster.nodes
+        self.nodes = list(cluster.nodes)
         self.ledger = ledger
         self._start = start
         self._key_by_shard = {shard_of(key): key for key in ledger.counts}
@@ -117,10 +119,15 @@ class Site:
         command(leader, "run", "--name", NAME, Path(__file__).with_name("program.py"))
 
     def fill(self) -> None:
-        """Declare the class, and import all conversations."""
+        """Declare the class, and import all conversations. It stays stopped."""
         self.declare()
         leader = self.leader()
         command(leader, "stop", NAME)
-        with leader.client(TIMEOUT_S) as client:
-            client.states.import_lines(NAME, self.ledger.lines())
-        command(leader, "start", NAME)
+        keys = list(self.ledger.counts)
+
+        def import_part(start: int) -> None:
+            with leader.client(TIMEOUT_S) as client:
+                client.states.import_lines(NAME, self.ledger.lines(keys[start : start + PART]))
+
+        with ThreadPoolExecutor(3) as pool:  # so the daemon never waits for its client
+            list(pool.map(import_part, range(0, len(keys), PART)))
