@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 
 from testkit import wall_clock
 from testkit.control_groups import MOUNTS
+from testkit.memory_limits import parent_group
 from testkit.namespaces import can_make_namespaces
 
 CANNOT_RUN: Final = 77
@@ -39,6 +40,12 @@ TESTS: Final = {
     "weights": Acceptance("--mib 20", is_by_name=True),
     "install": Acceptance(packages=("git",), is_by_name=True),
     "overload": Acceptance("--seconds 30", is_by_name=True, needs_quiet=True),
+    "conversations": Acceptance(
+        "--conversations 6000 --rounds 1 --seconds 3", True, is_by_name=True, needs_quiet=True
+    ),
+    "pages": Acceptance(
+        "--cuts 10 --bits 150", True, ("e2fsprogs", "mount"), is_by_name=True, needs_quiet=True
+    ),
     "chat": Acceptance(),
     "bandit": Acceptance("--seeds 5"),
     "orders": Acceptance("--orders 30 --kills 3"),
@@ -165,6 +172,8 @@ def lacking(name: str) -> str:
         return "needs docker-compose in version 2 or later, such as conda-forge's"
     if name == "health" and not any(os.access(f"{top}/cgroup.procs", os.W_OK) for top in MOUNTS):
         return "needs control groups of version 2"
+    if name == "conversations" and parent_group() is None:
+        return "needs control groups with the memory controller"
     return ""
 
 
