@@ -21,7 +21,7 @@ PACKAGES: Final = (*stack_hosts.PACKAGES, "caddy", "haproxy", "btrfs-progs", "py
 WORKER: Final = (
     f"--worker --allow-address {INGRESS}/24 --allow-data /srv --allow-image '{REGISTRY}/*'"
 )
-"""The options of `muster init` and `muster join` in docs/start/two-sites.md."""
+"""The options of `muster init` and `muster join`."""
 
 DISK_BYTES: Final = 16 * 2**30
 """The image is sparse."""
