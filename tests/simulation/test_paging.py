@@ -1,20 +1,27 @@
 """Agents' data on the disks of whole simulated nodes, which stall, fill up, rot and lose power."""
 
 import errno
+import functools
+import itertools
 import random
 
 import msgspec
 import pytest
 import trio
 
-from muster.base.world import PAGE_LOADS, PAGE_SCANS, PAGE_WRITES, SeededEntropy
+from muster.agents.stored import tasks
+from muster.agents.stored.access import AgentStore
+from muster.base.world import PAGE_LOADS, PAGE_SCANS, PAGE_WRITES, SeededEntropy, TrioClock
 from muster.store.disaster_recovery import read_voter, recover
 from muster.store.disk.superblock import read_superblock
 from muster.store.paging.exchange import PageServer
+from muster.store.replica import SnapshotPolicy
 from muster_protocol.control.store import BackupParams
 from muster_protocol.errors import Refused, UsageError
-from muster_protocol.programs.records import ENTRIES, STATES
+from muster_protocol.programs.records import ENTRIES, STATES, entries_of
 from muster_protocol.store import commands as c
+from muster_protocol.store.capacity import UNMIGRATED
+from muster_protocol.store.raft.events import Role
 from muster_protocol.store.registry import Registry
 from muster_protocol.store.versions import NEWEST
 from testkit.control import ME, ask, store_requests_of
@@ -258,6 +265,126 @@ async def test_the_files_stay_as_they_were_until_the_version_rises_and_there_is_
             await ask(leader, "store.limit", limit_bytes=9000 * MIB)
         await chat.check_all_replicas()
         assert registry_of(small).store_bytes_max == 4096 * MIB
+
+
+async def test_a_follower_that_cannot_apply_stops_taking_entries(autojump_clock, monkeypatch):
+    monkeypatch.setattr("muster.store.paging.applier.BACKLOG_BYTES_MAX", 50_000)
+    async with chat_cluster() as (chat, leader, slow, _):
+        slow.host.durations_s[PAGE_LOADS] = 30.0
+        await chat.save(leader, AGENTS[0])
+        for _ in range(20):
+            await chat.do(leader, c.Put("key", bytes(20_000)))
+            assert voter_of(slow).journal.log_bytes < 120_000
+        del slow.host.durations_s[PAGE_LOADS]
+        await chat.check_all_replicas()
+
+
+async def test_a_new_leader_that_is_far_behind_hands_over(autojump_clock, monkeypatch):
+    """Its disk makes progress, but it would answer nothing for a minute."""
+    monkeypatch.setattr("muster.store.paging.applier.PREFETCH_PAGES_MAX", 1)
+    async with chat_cluster() as (chat, leader, slow, other):
+        slow.host.durations_s[PAGE_LOADS] = 0.8
+        await chat.fill(leader, 8)
+        voter_of(leader).transfer_leadership(avoid=(voter_of(other).me,))
+        await chat.cluster.until(lambda: voter_of(slow).core.role is Role.LEADER)
+        await chat.save(other, AGENTS[0])
+
+
+async def test_the_leader_slows_its_writes_for_a_follower_that_gains_no_ground(
+    autojump_clock, monkeypatch
+):
+    monkeypatch.setattr("muster.store.voter.CATCH_UP_BYTES_S", 100)
+    async with chat_cluster() as (chat, leader, away, _), trio.open_nursery() as nursery:
+        await chat.cluster.crash(away)
+        await chat.fill(leader)
+        leader.host.durations_s[PAGE_SCANS] = 1.0
+
+        async def save_for_ever():
+            for agent in itertools.cycle(AGENTS):
+                await chat.do(leader, c.Put(entries_of(agent) + "x", b""))
+                await trio.sleep(0.05)
+
+        def has_caught_up():
+            return voter_of(away) and voter_of(away).applied_index >= voter_of(leader).applied_index
+
+        nursery.start_soon(save_for_ever)
+        await chat.cluster.start(away)
+        await chat.cluster.until(has_caught_up, 60.0)
+        await chat.cluster.until(lambda: voter_of(leader).proposals.bytes_s_max is None)
+        nursery.cancel_scope.cancel()
+
+
+async def test_a_member_gets_no_seat_until_the_store_fits_its_disk(autojump_clock, monkeypatch):
+    monkeypatch.setattr("muster.store.seat_manager.LARGE_BYTES", 1_000)
+    async with chat_cluster(4, founders=3) as (chat, leader, *others):
+        [spare] = [sim for sim in others if not voter_of(sim)]
+        spare.host.disk.capacity_bytes = spare.host.disk.used_bytes() + 90 * MIB
+        await chat.cluster.crash(next(filter(voter_of, others)))
+        await chat.cluster.until(lambda: leader.notices("raft.electorate.refused"), 900.0)
+        await trio.sleep(60.0)
+        assert len(leader.notices("raft.electorate.refused")) == 1
+        assert not voter_of(spare)
+        spare.host.disk.capacity_bytes += 500 * MIB
+        await chat.check_all_replicas()
+
+
+async def test_a_class_that_has_filled_the_disk_can_be_removed(autojump_clock, monkeypatch):
+    """The store is read-only. Another program stays, and the first snapshot finds no space."""
+    monkeypatch.setattr("muster.store.paging.policy.SNAPSHOT_GAIN", 0)
+    monkeypatch.setattr("muster.store.voter.SNAPSHOTS", SnapshotPolicy())
+    async with chat_cluster(1) as (chat, only):
+        await chat.do(only, c.Put(STATES + "other", bytes(100_000)))
+        await trio.sleep(30.0)
+        disk = only.host.disk
+        disk.capacity_bytes = disk.used_bytes() + 30 * MIB
+        await trio.sleep(10.0)
+        with pytest.raises(Refused, match="read-only"):
+            await chat.save(only, AGENTS[0])
+        disk.fail("write", errno.ENOSPC, times=3, name=database_of(only))
+        store = AgentStore(functools.partial(chat.do, only))
+        await tasks.begin_removal(store, "chat")
+        assert await tasks.finish(store, "chat", TrioClock(), within_s=5.0)
+        await trio.sleep(60.0)
+        assert disk.size_of(database_of(only)) < 101_000
+
+
+@pytest.mark.parametrize("keys_bytes", [0, 10_000])
+async def test_an_unmigrated_voter_holds_the_limit_unless_that_would_stop_the_scheduler(
+    autojump_clock, monkeypatch, keys_bytes
+):
+    """The agents have filled the former limit and a part of its reserve."""
+    monkeypatch.setattr("muster.store.migration_limit.LARGE_BYTES", 1_000)
+    async with chat_cluster(cluster__auto_upgrade=False) as (chat, leader, small, _):
+        await chat.do(leader, c.Put("key", bytes(keys_bytes)))
+        limit = registry_of(leader).paged.size - (0 if keys_bytes else 1)
+        monkeypatch.setattr("muster.store.migration_limit.STORE_BYTES_MAX", limit)
+        small.host.disk.capacity_bytes = small.host.disk.used_bytes() + 90 * MIB
+        await chat.do(leader, c.Raise(NEWEST))
+        await trio.sleep(10.0)
+        assert (registry_of(leader).entry(UNMIGRATED) is None) == bool(keys_bytes)
+        await chat.do(leader, c.Purge((), (f"{STATES}chat/", f"{ENTRIES}chat/")))
+        await trio.sleep(10.0)
+        assert registry_of(leader).entry(UNMIGRATED) is None
+
+
+async def test_a_stale_read_without_a_quorum_does_not_copy_all_pages(autojump_clock, monkeypatch):
+    monkeypatch.setattr("muster.store.replica.PAGING", TINY)
+    monkeypatch.setattr("muster.store.replica.UNCOMMITTED_BYTES_MAX", 5_000)
+    async with chat_cluster() as (chat, leader, slow, other):
+        slow.host.durations_s[PAGE_LOADS] = 30.0
+        await chat.fill(leader)
+        await chat.cluster.power_off(leader, slow, other)
+        await chat.cluster.start(slow)
+        await chat.cluster.until(lambda: voter_of(slow))
+        with pytest.raises(Refused, match="too much memory"):
+            await slow.components.consistency.read_stale(c.Get("key"))
+
+
+async def test_a_stale_read_shares_the_data_of_an_unmigrated_store(autojump_clock, monkeypatch):
+    monkeypatch.setattr("muster.store.replica.PAGING", TINY)
+    async with chat_cluster(1, cluster__auto_upgrade=False) as (chat, only):
+        await chat.cluster.power_off(only)
+        assert not read_voter(only.host.disk.mount()).registry.paged.cache.unwritten
 
 
 async def inject_fault(chat, rng):

@@ -95,6 +95,10 @@ CHUNK_BYTES: Final = FRAME_BYTES_MAX // 4
 FRAME_TIMEOUT_S: Final = 10.0
 """Timeout for one chunk of a megabyte. A tenth of the rate of a bad wireless link is enough."""
 
+UNCOMMITTED_BYTES_MAX: Final = 256 * 1024 * 1024
+"""The changed pages of an `UncommittedView`. The log of a voter that had a backlog can touch all
+pages of the store."""
+
 _HERE: Final = b"\xc3"
 """The leader's first frame: the data follows."""
 
@@ -133,6 +137,7 @@ class Replica(msgspec.Struct, eq=False, kw_only=True):
     """A snapshot is about to replace the state, and `registry` has no keys until then."""
     backlog: collections.deque[_Committed] = msgspec.field(default_factory=collections.deque)
     """The committed batches that wait, in order. The owner must call `resume` for them."""
+    backlog_bytes: int = 0
     may_apply: Callable[[], bool] = lambda: True
 
     def apply(self, data: bytes, index: int) -> None:
@@ -143,6 +148,7 @@ class Replica(msgspec.Struct, eq=False, kw_only=True):
         if self.is_unloaded:
             return  # the snapshot has this batch
         self.backlog.append(_Committed(data, index))
+        self.backlog_bytes += len(data)
         if len(self.backlog) == 1:
             with contextlib.suppress(NotLoaded):  # it stays in the backlog
                 self.resume()
@@ -156,7 +162,12 @@ class Replica(msgspec.Struct, eq=False, kw_only=True):
         """Apply about so much of the backlog. Errors: NotLoaded, and those of `apply`."""
         while self.backlog and bytes_max > 0 and (self.may_apply() or self.is_within_batch):
             self._apply_batch(self.backlog[0])
-            bytes_max -= len(self.backlog.popleft().data)
+            bytes_max -= self._drop_oldest()
+
+    def _drop_oldest(self) -> int:
+        size = len(self.backlog.popleft().data)
+        self.backlog_bytes -= size
+        return size
 
     def finish_blocking(self) -> None:
         """Apply the backlog, outside the event loop. Errors: those of `apply`."""
@@ -228,6 +239,7 @@ class Replica(msgspec.Struct, eq=False, kw_only=True):
         empty.history = self.registry.history
         self.registry = empty
         self.backlog.clear()
+        self.backlog_bytes = 0
         self.is_unloaded = True
 
     def replace(self, registry: Registry, applied_index: int) -> None:
@@ -237,7 +249,7 @@ class Replica(msgspec.Struct, eq=False, kw_only=True):
         self.applied_index = applied_index
         self.is_unloaded = False
         while self.backlog and self.backlog[0].index <= applied_index:
-            self.backlog.popleft()
+            self._drop_oldest()
 
 
 def stored_state(store: SnapshotStore, manifest: Manifest | None) -> Registry:
@@ -269,13 +281,17 @@ def return_freed_memory() -> None:
 
 
 def with_log(
-    registry: Registry, applied_index: int, entries: Iterable[tuple[bytes, int, int]]
+    registry: Registry,
+    applied_index: int,
+    entries: Iterable[tuple[bytes, int, int]],
+    bytes_max: float = math.inf,
 ) -> Registry:
     """Apply these log entries to `registry` too, committed or not, and return it. Entries that
     cannot be decoded are skipped, as every replica skips them. It may block to read pages, and
     writes none: uncommitted entries must not reach the database. Errors: ReleaseTooOld,
-    StorageError."""
-    registry.paged.open_bytes_max = PAGING.open_bytes
+    StorageError; Refused if the changed pages exceed `bytes_max`."""
+    if any(registry.paged.names):  # or all are in memory, and sealing would copy them
+        registry.paged.open_bytes_max = PAGING.open_bytes
     replica = Replica(
         registry=registry,
         applied_index=applied_index,
@@ -288,6 +304,9 @@ def with_log(
         if data is not None and not is_reconfiguration(data):
             replica.apply(data, index)
             replica.finish_blocking()
+            if registry.paged.cache.unwritten_bytes > bytes_max:
+                reason = "without a quorum, applying this node's log would take too much memory"
+                raise Refused("down", f"{reason}: ask another node")
     return replica.registry
 
 
@@ -329,7 +348,9 @@ class UncommittedView:
             # A batch that is half applied comes again. Its sessions make that harmless.
             captured = self._replica.loaded().capture()
             entries = journal[applied + 1 - journal.first_index :]
-            state = await self._run(lambda: with_log(Registry.of(captured), applied, entries))
+            state = await self._run(
+                lambda: with_log(Registry.of(captured), applied, entries, UNCOMMITTED_BYTES_MAX)
+            )
             if self._replica.applied_index != applied or self._replica.is_unloaded:
                 return state  # this caller may use the result, but it is too old to be cached
             self._cache = cache_key, state

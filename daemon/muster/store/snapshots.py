@@ -173,6 +173,7 @@ class Snapshots:
         stored = self._pager.stored
         write = self._compaction.begin(self._voter.applied_index)
         names = list(filter(None, stored.table.names))
+        obsolete_bytes = stored.table.cache.obsolete_bytes
         obsolete = stored.table.cache.take_obsolete()
         try:
             with stored.pinned(names):
@@ -182,6 +183,9 @@ class Snapshots:
             if remove is not None:
                 stored.of_snapshot = names
                 self._unpin_fetched(manifest)
+        except (DiskFull, StorageCorrupt):
+            stored.table.cache.obsolete_bytes += obsolete_bytes  # so that the snapshot stays due
+            raise
         finally:
             self._pager.writer.retire(obsolete)
         if self.transfer.is_overtaken(manifest.last.index) and not self._fetching.locked():

@@ -49,8 +49,9 @@ def store_limit(records: Mapping[str, KeyValue], version: int) -> int:
 
 
 def resident_use(size: int, keys: int) -> int:
-    """How much of `STORE_BYTES_MAX` the resident keys use up: by their size, or their number."""
-    return max(size, keys * STORE_BYTES_MAX // STORE_KEYS_MAX)
+    """How much of `STORE_BYTES_MAX` the resident keys use up: by their size, or their number.
+    Their number never uses the reserve, because an upgraded store may have far too many."""
+    return max(size, min(keys, STORE_KEYS_MAX) * STORE_BYTES_MAX // STORE_KEYS_MAX)
 
 
 def why_full(changes: Sequence[Change], *, used: int, growth: int, limit: int, version: int) -> str:

@@ -4,11 +4,25 @@ from __future__ import annotations
 
 import bisect
 from collections.abc import Sequence
+from typing import Final
 
 from muster_protocol.store import commands
 from muster_protocol.store.capacity import Change
 from muster_protocol.store.tables import Tables, end_of
 from muster_protocol.store.usage import entry_size, is_of_one_program
+
+TASKS: Final = "\0tasks/"
+"""Followed by a program's name, this is the key of its removal, reset or rollback."""
+
+
+def is_removal(operation: commands.Operation) -> bool:
+    """Whether this begins, continues or ends the removal of a program. A read-only store takes
+    that, because the program's data may be what has filled the disks."""
+    if not isinstance(operation, commands.Transaction):
+        return isinstance(operation, commands.Purge)
+    others = [change for change in operation.then if not change.key.startswith(TASKS)]
+    has_task = len(others) < len(operation.then)
+    return has_task and all(isinstance(change, commands.Delete) for change in others)
 
 
 class RangeDeletion:

@@ -25,6 +25,13 @@ if TYPE_CHECKING:
 STALL_S: Final = 2.0
 """A leader that applies nothing of its backlog for so long hands over."""
 
+LAG_S: Final = 4.0
+"""It also hands over if a batch has waited for so long. A slow follower acknowledges entries as
+early as the others, so it can be elected with a backlog of minutes."""
+
+BACKLOG_BYTES_MAX: Final = 64 * 1024 * 1024
+"""With a larger backlog, a follower takes no more entries. A start applies less than this."""
+
 POLL_INTERVAL_S: Final = 0.01
 """How often a pause is checked. Most last for one write."""
 
@@ -67,6 +74,11 @@ class Applier:
         waiting_max = factor * self._stored.policy.unwritten_bytes
         return not self._pauses and self._writer.waiting_bytes <= waiting_max
 
+    @property
+    def is_backlog_full(self) -> bool:
+        """A repair pauses until the log reaches another voter's snapshot, so it may have more."""
+        return self._replica.backlog_bytes > BACKLOG_BYTES_MAX * (1.5 if self._pauses else 1)
+
     def wake(self) -> None:
         """Call this when the replica has a backlog."""
         if self.behind_since is None:
@@ -99,6 +111,7 @@ class Applier:
         """Apply each backlog, until cancelled. Errors: StorageError, ReleaseTooOld."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._watch)
+            nursery.start_soon(self._watch_lag)
             while True:
                 await self._until_behind()
                 await self._apply_backlog()
@@ -132,6 +145,15 @@ class Applier:
         operations = self._replica.upcoming(PREFETCH_PAGES_MAX)
         keys = (key for operation in operations for key in paged_keys(operation))
         return self._stored.table.lacks(keys)[:PREFETCH_PAGES_MAX]
+
+    async def _watch_lag(self) -> None:
+        backlog = self._replica.backlog
+        while True:
+            await self._until_behind()
+            newest = backlog[-1].index if backlog else 0
+            await self._clock.sleep(LAG_S)
+            if backlog and backlog[0].index <= newest:
+                self._on_stall()
 
     async def _watch(self) -> None:
         while True:

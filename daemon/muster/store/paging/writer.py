@@ -55,8 +55,12 @@ class PageWriter:
         self._garbage: set[PageName] = set()
         self._shrink_at = math.inf
         self.is_disk_full = False
-        self.is_unmigrated = False
+        self._lacks_space = False
+
+    @property
+    def is_unmigrated(self) -> bool:
         """Whether the migration waits for space."""
+        return self._lacks_space and self._must_migrate
 
     @property
     def has_begun(self) -> bool:
@@ -117,6 +121,8 @@ class PageWriter:
             await self._migrate_some()
         elif self._clock.now() >= self._shrink_at:
             spare_bytes = min(2 * self._policy.obsolete_bytes, stored.table.size)
+            if await stored.run(stored.world.files.free_bytes) < ENOUGH_BYTES + spare_bytes:
+                spare_bytes = 0  # the store may be read-only for lack of just this space
             if not await stored.run(functools.partial(stored.database.shrink, spare_bytes)):
                 self._shrink_at = math.inf
 
@@ -153,8 +159,8 @@ class PageWriter:
         table = stored.table
         if not self.has_begun:
             needed = disk_bytes(table.size) + ENOUGH_BYTES
-            self.is_unmigrated = await stored.run(stored.world.files.free_bytes) < needed
-            if self.is_unmigrated:
+            self._lacks_space = await stored.run(stored.world.files.free_bytes) < needed
+            if self._lacks_space:
                 raise DiskFull(f"{stored.path} needs {needed // 2**20} MiB of free space")
             self._must_list = True  # an earlier attempt may have left pages
         lower = min(table.open_bytes_max, table.open_bytes) - self._policy.write_bytes
@@ -171,7 +177,7 @@ class PageWriter:
 
     def table_replaced(self) -> None:
         """Compare the database with the table of an installed snapshot."""
-        self.is_unmigrated = False
+        self._lacks_space = False
         self._must_list = True
         self.wake()
 

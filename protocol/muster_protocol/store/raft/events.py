@@ -141,6 +141,12 @@ class ReadWanted(msgspec.Struct, frozen=True):
     ticket: int
 
 
+class BacklogChanged(msgspec.Struct, frozen=True):
+    """`is_full`: so many committed entries wait for the replica that a follower takes no more."""
+
+    is_full: bool
+
+
 class SuspendVoting(msgspec.Struct, frozen=True):
     """Send nothing any more, because another process runs with this node's identity."""
 

@@ -286,9 +286,9 @@ ENTRY_BYTES: Final = 64
 class AppendWindow:
     """Limits the entries that a follower accepts before they are on its disk.
 
-    It accepts no more while `UNSYNCED_BYTES_MAX` wait for a sync, or while `LOG_ENTRIES_MAX`
-    entries are in the log. Otherwise the leader, which commits without this follower, could fill
-    its memory while its disk hangs or while no snapshot can be written.
+    It accepts no more while `UNSYNCED_BYTES_MAX` wait for a sync, while `LOG_ENTRIES_MAX` entries
+    are in the log, or while the replica's backlog is full. Otherwise the leader, which commits
+    without this follower, could fill its memory while its disk hangs or is full.
     """
 
     def __init__(self, log: LogView) -> None:
@@ -297,6 +297,7 @@ class AppendWindow:
         """For each append that may not be on the disk: the journal's LSN before it, and its
         bytes."""
         self.unsynced_bytes = 0
+        self.is_backlog_full = False
         self._refused = (0, 0)
         """Entries and bytes of the last append, if it was refused."""
 
@@ -328,7 +329,8 @@ class AppendWindow:
         self.forget_synced()
         log_entries = self._log.last_index - self._log.first_index + 1
         return not entries or (
-            log_entries + entries <= LOG_ENTRIES_MAX
+            not self.is_backlog_full
+            and log_entries + entries <= LOG_ENTRIES_MAX
             and self.unsynced_bytes + size <= UNSYNCED_BYTES_MAX
         )
 
