@@ -72,6 +72,16 @@ VERSION_POLL_INTERVAL_S: Final = 1.0
 
 LOCAL_LOAD_TIMEOUT_S: Final = 1.0
 
+READS_MAX: Final = 64
+"""The requests to the store for one process at a time. Each reply may have half a megabyte."""
+
+LARGE_LOADS_MAX: Final = 8
+"""The agents of one process that get more than their first reply at a time. After a failover, a
+thousand may wake together, and none can sleep again before it is loaded."""
+
+DUE_KEYS_MAX: Final = 2_000
+"""A `ShardOpened` with so many keys takes no further listing, so that it fits a frame."""
+
 AskShared = Callable[[link.AgentCall, ProcessRights], Awaitable[Any]]
 """Answers a call that is a request about shared data (`link.SHARED`)."""
 
@@ -147,6 +157,8 @@ class AgentProcessLink:
         self._save_revisions: dict[int, int] = {}
         """The newest revision at which an agent of a shard can have saved its state, by the epoch
         of the shard, as far as that is known."""
+        self._reads = trio.Semaphore(READS_MAX)
+        self._large_loads = trio.Semaphore(LARGE_LOADS_MAX)
         self._line = _MeasuredLine(sender, self._clock, services.recent)
         self._attached: dict[int, Attachment] = {}
         """The signals of each agent, by epoch."""
@@ -266,7 +278,7 @@ class AgentProcessLink:
         """Send a small agent from this node's replica, if that has all that the shard has saved.
         Errors: NotLoaded."""
         newest = self._save_revisions.get(message.epoch)
-        if newest is None or replica.revision < newest:
+        if newest is None or replica.revision < newest or self._sender.is_full:
             return False
         prefix = entries_of(message.agent)
         if names := replica.paged.lacks((STATES + message.agent, prefix, end_of(prefix))):
@@ -377,20 +389,19 @@ class AgentProcessLink:
 
     async def _send_entries(self, message: link.OpenAgent) -> int:
         """Send an agent's entries. Returns the revision of the store at which this began."""
-        prefix = entries_of(message.agent)
-        after = ""
-        more = True
-        revision = 0
-        while more:
-            page = await self._submit_with_retry(List(prefix, after))
-            assert isinstance(page, Done), "a listing always succeeds"
-            self._sender.add(as_entries(message, page, is_first=not after))
-            revision = revision or page.revision
-            more = page.more
-            after = page.entries[-1].key if page.entries else ""
-            while self._sender.is_full:
-                await self._clock.sleep(RETRY_INTERVAL_S)
+        revision, after = await self._send_some_entries(message, "")
+        if after:
+            async with self._large_loads:
+                while after:
+                    _, after = await self._send_some_entries(message, after)
         return revision
+
+    async def _send_some_entries(self, message: link.OpenAgent, after: str) -> tuple[int, str]:
+        """Returns the revision of the store, and the last key if more follow."""
+        page = await self._submit_with_retry(List(entries_of(message.agent), after))
+        assert isinstance(page, Done), "a listing always succeeds"
+        self._sender.add(as_entries(message, page, is_first=not after))
+        return page.revision, page.entries[-1].key if page.more else ""
 
     async def _send_due_times(self, shard: link.OpenShard) -> None:
         """Send when the sleeping agents of a shard must wake."""
@@ -405,7 +416,9 @@ class AgentProcessLink:
             due |= due_times(page.entries, wall=self._clock.wall())
             more = page.more
             after = page.entries[-1].key if page.entries else ""
-        self._sender.add(link.ShardOpened(shard.agent, shard.epoch, due))
+            if not more or len(due) >= DUE_KEYS_MAX:
+                self._sender.add(link.ShardOpened(shard.agent, shard.epoch, due, more))
+                due = {}
         # This version does not record reads, so a later one must not trust the earlier marks.
         if not shard.expire_after_s and await self._read(IDLE + shard.agent):
             await self._submit_with_retry(Delete(IDLE + shard.agent))
@@ -450,7 +463,10 @@ class AgentProcessLink:
         """Retry a request to the store until it succeeds: there may be no quorum now."""
         while True:
             try:
-                return await self._store.submit(operation)
+                async with self._reads:
+                    while self._sender.is_full:
+                        await self._clock.sleep(RETRY_INTERVAL_S)  # until the process has read
+                    return await self._store.submit(operation)
             except MusterError:
                 await self._clock.sleep(RETRY_INTERVAL_S)
 

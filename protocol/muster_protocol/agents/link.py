@@ -306,12 +306,12 @@ class ExpireAgents(msgspec.Struct, frozen=True, array_like=True, tag=20):
 
 class ShardOpened(msgspec.Struct, frozen=True, array_like=True, tag=16):
     """The agents of a shard that have something to do, by key, with the wall time at which they
-    must wake; 0 for at once. The store has no space for so many agents that this exceeds a
-    frame."""
+    must wake; 0 for at once. `more`: another message has further agents."""
 
     agent: AgentName
     epoch: UInt
     due: dict[str, float]
+    more: bool = False
 
 
 class CancelCall(msgspec.Struct, frozen=True, array_like=True, tag=17):

@@ -21,6 +21,7 @@ import msgspec
 
 from muster_protocol.agents.state import CLOCK_CHANGE_S
 from muster_protocol.effects import Effect
+from muster_protocol.programs.agent_names import SHARDS
 
 IDLE_TIMEOUT_S: Final = 60.0
 """A reply is retained this long for deduplication (`state.REPLY_RETENTION_S`). So the last save of
@@ -30,6 +31,14 @@ AWAKE_MAX: Final = 32
 """Awake agents of one shard. A host of a small cluster has some twenty shards of each class, and an
 agent takes 20 KiB. Waking one costs 0.3 ms, and thousands of awake ones stop the process for a
 second in each garbage collection. More are awake only while all of them are busy."""
+
+AWAKE_BYTES_MAX: Final = 256 * 1024 * 1024
+"""The entries of the awake agents in one process. Beyond that, a shard with more than its part puts
+agents to sleep early. A limit for each shard alone would make two large ones displace each other,
+however much memory is free."""
+
+CROWDED_IDLE_TIMEOUT_S: Final = 1.0
+"""Even then, an agent stays for so long, or a series of calls would load it for each one."""
 
 SCAN_MAX: Final = 64
 """Agents that one step checks, to put them to sleep."""
@@ -96,12 +105,21 @@ class Timers:
         return keys
 
 
+class AwakeBytes(msgspec.Struct):
+    """The size of the awake agents' entries in all shards of a process."""
+
+    total: int = 0
+
+
 class AwakeAgents:
     """The agents of one shard: those that are awake, and when the others must wake."""
 
-    def __init__(self, *, awake_max: int = AWAKE_MAX) -> None:
+    def __init__(self, process: AwakeBytes | None = None, *, awake_max: int = AWAKE_MAX) -> None:
         """Only tests and simulations change `awake_max`."""
         self._awake_max = awake_max
+        self._process = process or AwakeBytes()
+        self._sizes: dict[str, int] = {}
+        self._bytes = 0
         self._active: dict[str, float] = {}
         """When each awake agent was last active. That of the longest quiet comes first."""
         self._asleep = Timers()
@@ -114,7 +132,19 @@ class AwakeAgents:
     @property
     def is_steady(self) -> bool:
         """No agent has to wake, or to leave its place to another one."""
-        return not self._asleep and len(self._active) <= self._awake_max
+        fits = len(self._active) <= self._awake_max and self._surplus_bytes <= 0
+        return fits and not self._asleep
+
+    @property
+    def _surplus_bytes(self) -> int:
+        return min(self._process.total - AWAKE_BYTES_MAX, self._bytes - AWAKE_BYTES_MAX // SHARDS)
+
+    def resized(self, key: str, size: int) -> None:
+        """The entries of this awake agent have this size now."""
+        if growth := size - self._sizes.get(key, 0):
+            self._sizes[key] = size
+            self._bytes += growth
+            self._process.total += growth
 
     def listed(self, due: Mapping[str, float]) -> None:
         """The store has listed the sleeping agents that have something to do. Those that are awake,
@@ -135,6 +165,8 @@ class AwakeAgents:
     def ended(self, key: str, due: float | None) -> None:
         """This agent has ended. `due`: the wall time at which it must wake again."""
         del self._active[key]
+        self.resized(key, 0)
+        self._sizes.pop(key, None)
         self._asleep.put(key, due)
 
     def step(
@@ -158,12 +190,14 @@ class AwakeAgents:
     ) -> tuple[PutToSleep, ...]:
         """The agents that go to sleep. `wanted`: how many others need a place."""
         surplus = len(self._active) + wanted - self._awake_max
+        surplus_bytes = self._surplus_bytes
         quiet = list[PutToSleep]()
         for key, active in list(itertools.islice(self._active.items(), SCAN_MAX)):
-            if now < active + IDLE_TIMEOUT_S and len(quiet) >= surplus:
+            if now < active + _idle_timeout_s(surplus_bytes) and len(quiet) >= surplus:
                 break
             if is_idle(key):
                 quiet.append(PutToSleep(key))
+                surplus_bytes -= self._sizes.get(key, 0)
             else:  # it works, perhaps without calls: check again later
                 self.active(key, now=now)
         return tuple(quiet)
@@ -171,14 +205,19 @@ class AwakeAgents:
     def _woken(self, now: float, wall: float) -> tuple[Wake, ...]:
         # One wakes in any case: those that are awake may wait for an operator, and never sleep.
         capacity = min(BATCH_MAX, max(1, self._awake_max - len(self._active)))
-        woken = self._asleep.due(wall, capacity)
+        woken = self._asleep.due(wall, 1 if self._surplus_bytes > 0 else capacity)
         return tuple(wake for key in woken for wake in self.active(key, now=now))
 
     def deadline(self, *, now: float, wall: float) -> float | None:
         """When to call `step`, by the clock of `now`."""
-        times = [active + IDLE_TIMEOUT_S for active in itertools.islice(self._active.values(), 1)]
+        timeout_s = _idle_timeout_s(self._surplus_bytes)
+        times = [active + timeout_s for active in itertools.islice(self._active.values(), 1)]
         if (due := self._asleep.next) is not None:
             times.append(now + due - wall)
         if len(self._active) > self._awake_max:
             times.append(now)
         return max(self._next_at, min(times)) if times else None
+
+
+def _idle_timeout_s(surplus_bytes: int) -> float:
+    return CROWDED_IDLE_TIMEOUT_S if surplus_bytes > 0 else IDLE_TIMEOUT_S

@@ -166,6 +166,8 @@ class Plan:
             decision.write(
                 instance, decision.fencing.retained(allocation) if state is None else None
             )
+            if features.LIFE_CYCLE.in_cluster(decision.cluster_version):
+                return  # its stored task deletes them. Here, the whole log would wait for the disk
             for prefix in SAVED_BY_AGENTS:
                 decision.changes.append(PlannedChange(DeletePrefix(f"{prefix}{name}/{slot}/")))
             return

@@ -14,6 +14,7 @@ from muster_protocol.base import features
 from muster_protocol.effects import Notify
 from muster_protocol.errors import MusterError, OutcomeUnknown, Refused
 from muster_protocol.programs.records import PROGRAMS, Program
+from muster_protocol.store.deletions import TASKS
 from muster_protocol.types import Severity
 
 CHECK_INTERVAL_S: Final = 1.0
@@ -40,8 +41,8 @@ async def finish_tasks(node: StoreAccess) -> None:
     while True:
         await clock.sleep_until(next_poll(clock.now(), CHECK_INTERVAL_S))
         leadership = node.leadership()
-        for entry in leadership.entries(tasks.TASKS.removesuffix("/")) if leadership else ():
-            name = entry.key.removeprefix(tasks.TASKS)
+        for entry in leadership.entries(TASKS.removesuffix("/")) if leadership else ():
+            name = entry.key.removeprefix(TASKS)
             try:
                 await tasks.finish(agent_store(node), name, clock, within_s=CHECK_INTERVAL_S)
             except MusterError as error:
@@ -67,12 +68,9 @@ async def await_removal(node: StoreAccess, name: str) -> None:
     store = agent_store(node)
     if await store.read(PROGRAMS + name) is not None:
         return  # the task is that of a program which somebody has just declared
-    for awaits_shards in (True, False):
-        if await tasks.finish(
-            store, name, node.clock, within_s=REMOVAL_S, awaits_shards=awaits_shards
-        ):
-            return
-    reason = f"the cluster still deletes the data of the removed program {name}"
+    if await tasks.finish(store, name, node.clock, within_s=2 * REMOVAL_S):
+        return
+    reason = f"the cluster still stops the removed program {name}, or deletes its data"
     raise Refused("conflict", f"{reason}: try again when muster state list no longer shows it")
 
 

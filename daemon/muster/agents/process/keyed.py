@@ -182,6 +182,11 @@ class KeyedRun(AgentRun):
             self._host.tell(DeadlineReached())
 
     @property
+    def entries_bytes(self) -> int:
+        """The size of the entries that it has in memory."""
+        return self._agent.own_entries.encoded.size
+
+    @property
     def has_begun(self) -> bool:
         """It has its state, and runs."""
         return self._host is not None

@@ -75,7 +75,8 @@ from muster_protocol.agents.ownership import (
 )
 from muster_protocol.agents.planned import after_clock_change, planned_in
 from muster_protocol.agents.process_control import StartAgent
-from muster_protocol.agents.state import SAVED_STATES, SavedState
+from muster_protocol.agents.shard import AwakeBytes
+from muster_protocol.agents.state import IMPORTING, SAVED_STATES, SavedState
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.effects import Effect, Notify, Persist
 from muster_protocol.errors import LocalError, UsageError
@@ -135,6 +136,7 @@ class Ports(msgspec.Struct):
     streams: OpenStreams = msgspec.field(default_factory=OpenStreams)
     slots: SlotTable = msgspec.field(default_factory=SlotTable)
     inference_slots: InferenceSlots = msgspec.field(default_factory=InferenceSlots)
+    awake_bytes: AwakeBytes = msgspec.field(default_factory=AwakeBytes)
     saves_in_bulk: bool = False
     stores_large_jobs: bool = False
     simulated_pool: Callable[[str], Any] | None = None
@@ -525,6 +527,8 @@ def taken_over(opened: AgentOpened, start: StartAgent, agent: Agent, *, wall: fl
     if opened.value is None:
         return SavedState(start.epoch, start.code, b"" if agent.keyed else encode(agent.state))
     saved = SAVED_STATES.decode(opened.value)
+    if saved.code == IMPORTING:
+        raise UsageError("its import was interrupted: repeat muster state import, or reset it")
     was = opened.saved_wall
     # If the clock of the last host was ahead, this one would wait for as long.
     if was > wall:

@@ -61,7 +61,7 @@ class ShardRun:
         self._make_agent = make_agent
         self._ports = ports
         self._clock = ports.clock
-        self._agents = AwakeAgents()
+        self._agents = AwakeAgents(ports.awake_bytes)
         self._awake: dict[str, KeyedRun] = {}
         self._timers = Timers()
         """When something is due for an awake agent."""
@@ -93,7 +93,8 @@ class ShardRun:
             try:
                 await self._serve()
             finally:
-                for run in self._awake.values():  # other shards wait for their slots
+                for key, run in self._awake.items():  # other shards wait for their slots
+                    self._agents.resized(key, 0)
                     run.end()
             self._nursery.cancel_scope.cancel()
 
@@ -166,7 +167,7 @@ class ShardRun:
     def receive(self, message: ToAgent) -> None:
         """Take a message about this shard or one of its agents."""
         if isinstance(message, ShardOpened):
-            self._is_listed = True
+            self._is_listed = not message.more
             self._post(lambda: self._agents.listed(message.due))
         elif isinstance(message, ExpireAgents):
             self._post(functools.partial(self._expire, message))
@@ -313,6 +314,7 @@ class ShardRun:
             self._end(key, run.wakes_at)
         else:
             self._timers.put(key, run.deadline)
+            self._agents.resized(key, run.entries_bytes)
 
     def _fail(self, key: str, error: BaseException) -> None:
         reason = str(error)

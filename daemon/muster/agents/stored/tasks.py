@@ -27,12 +27,10 @@ from muster_protocol.programs.agent_names import called_name
 from muster_protocol.programs.last_lines import LAST_LINES
 from muster_protocol.programs.member_jobs import RUNS
 from muster_protocol.store.commands import Delete, Deleted, KeyValue, Purge, Put, Transaction
+from muster_protocol.store.deletions import TASKS
 
 if TYPE_CHECKING:
     from muster.base.world import Clock
-
-TASKS: Final = "\0tasks/"
-"""Followed by a program's name, this is the key of its `StoredTask`."""
 
 POLL_INTERVAL_S: Final = 0.1
 """How often a task checks whether its program has stopped."""
@@ -85,16 +83,13 @@ async def begin_restart(store: AgentStore, name: str, earlier: r.Program | None 
     raise Refused("conflict", f"another change of {name} is under way: muster state list")
 
 
-async def finish(
-    store: AgentStore, name: str, clock: Clock, *, within_s: float, awaits_shards: bool = True
-) -> bool:
-    """Work on a program's task for about this time. Returns whether it has ended. Without
-    `awaits_shards`, a removal ends even if a host has not stopped the program yet."""
+async def finish(store: AgentStore, name: str, clock: Clock, *, within_s: float) -> bool:
+    """Work on a program's task for about this time. Returns whether it has ended."""
     deadline = clock.now() + within_s
     while (entry := await store.read(TASKS + name)) is not None:
         if clock.now() >= deadline:
             return False
-        if not await _Step(store, entry).take(awaits_shards=awaits_shards):
+        if not await _Step(store, entry).take():
             await clock.sleep(POLL_INTERVAL_S)
     return True
 
@@ -113,7 +108,7 @@ class _Step:
             has_revision(r.PROGRAMS + self._name, self._program_revision),
         )
 
-    async def take(self, *, awaits_shards: bool) -> bool:
+    async def take(self) -> bool:
         """Returns False if the task has to wait for the program's hosts."""
         name = self._name
         task = self._task
@@ -122,7 +117,7 @@ class _Step:
             # A later command has changed the program, and that counts.
             await self._store.execute(Delete(self._entry.key, self._entry.revision))
             return True
-        awaits_stop = task.then is not None or (task.has_shards and awaits_shards)
+        awaits_stop = task.then is not None or task.has_shards
         if awaits_stop and await self._store.is_running(name):
             return False
         if task.then is None:

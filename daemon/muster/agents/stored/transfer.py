@@ -5,7 +5,8 @@ stopped, because a shard caches its agents and their due times. Each of its writ
 that the program is unchanged.
 
 An agent that exceeds one commit stays blank and has the `PURGE_MARKER` until its last piece. So
-after an interrupted import, no agent runs with a part of its entries.
+after an interrupted import, no agent runs with a part of its entries. Nor does it start empty: its
+code is `IMPORTING`, so it refuses calls until it is imported again or reset.
 """
 
 from __future__ import annotations
@@ -17,16 +18,17 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from muster.agents.stored.access import AgentStore, concurrently, has_revision
-from muster.agents.stored.tasks import POLL_INTERVAL_S, TASKS
+from muster.agents.stored.tasks import POLL_INTERVAL_S
 from muster_protocol.agents.entries import PURGE_MARKER
 from muster_protocol.agents.export_lines import ExportedAgent, check_agent
-from muster_protocol.agents.state import SAVED_STATES, SavedState
+from muster_protocol.agents.state import IMPORTING, SAVED_STATES, SavedState
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.control.states import AgentPiece, ImportParams, PiecesResult, pieces_of
 from muster_protocol.errors import Refused
 from muster_protocol.programs.agent_names import called_name, key_of, shard_of
 from muster_protocol.programs.records import STATES, entries_of
 from muster_protocol.store.commands import BulkTransaction, Condition, Done, Get, Put, Summarize
+from muster_protocol.store.deletions import TASKS
 
 if TYPE_CHECKING:
     from muster.base.world import Clock
@@ -37,7 +39,7 @@ READS_MAX: Final = 20
 STOPPED_WITHIN_S: Final = 25.0
 """A host that has died holds its shards for 12 s."""
 
-_BLANK: Final = encode(SavedState(0, "", b""))
+_BLANK: Final = encode(SavedState(0, IMPORTING, b""))
 _ALL_ENTRIES: Final = (("", "\U0010ffff"),)
 
 

@@ -7,10 +7,11 @@ from __future__ import annotations
 
 from typing import Final
 
-from muster.agents.stored.tasks import STORED_TASKS, TASKS
+from muster.agents.stored.tasks import STORED_TASKS
 from muster.store.handlers.stored_records import StoredRecords
 from muster_protocol.errors import Refused
 from muster_protocol.programs.records import Program
+from muster_protocol.store.deletions import TASKS
 
 RESTORING: Final = "\0restoring/"
 

@@ -17,7 +17,6 @@ from muster.access.users import actor
 from muster.agents.handlers.stored_tasks import await_removal
 from muster.agents.stored.access import AgentStore
 from muster.agents.stored.code import unused_code
-from muster.agents.stored.tasks import TASKS
 from muster.blobs.durable.references import reference_conditions
 from muster.scheduler.handlers.unfinished_restores import refuse_unfinished_restore
 from muster.store.handlers.stored_records import NEW, StoredRecords, as_error
@@ -45,6 +44,7 @@ from muster_protocol.programs.records import (
 from muster_protocol.programs.rollouts import ROLLOUT_RECORDS, Rollout
 from muster_protocol.scheduler.secret_files import NONCE_BYTES, seal, unseal
 from muster_protocol.store.commands import Condition, Delete, Put, Rejected, Transacted, Transaction
+from muster_protocol.store.deletions import TASKS
 
 if TYPE_CHECKING:
     from muster.control.requests import Caller

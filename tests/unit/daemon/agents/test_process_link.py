@@ -25,13 +25,16 @@ from muster_protocol.agents.link import (
     EntriesOpened,
     NotHere,
     OpenAgent,
+    OpenShard,
     SaveState,
     StateSaved,
 )
 from muster_protocol.agents.recent_calls import RecentCalls
+from muster_protocol.agents.state import SavedState
 from muster_protocol.base.wire.framing import encode
+from muster_protocol.limits import CONTROL_FRAME_BYTES_MAX
 from muster_protocol.programs.records import STATES, entries_of
-from muster_protocol.store.commands import Command, List, Put
+from muster_protocol.store.commands import Command, Done, KeyValue, List, NotFound, Put
 from muster_protocol.store.registry import Registry
 
 
@@ -233,3 +236,52 @@ async def test_the_daemon_sends_the_answers_of_a_save_only_if_it_is_committed(re
         await trio.testing.wait_all_tasks_blocked()
         nursery.cancel_scope.cancel()
     assert (endings, shown[-1].answered) == (([answer], (number,)) if revision else ([], ()))
+
+
+async def test_the_due_times_of_a_large_shard_come_in_several_frames() -> None:
+    state = encode(SavedState(1, "", b""))
+    keys = [f"{STATES}cart/17/{number:0200}" for number in range(6_000)]
+    sent = list[Any]()
+
+    async def submit(operation: Any) -> Any:
+        if not isinstance(operation, List):
+            return NotFound(1)
+        later = [KeyValue(key, state, 1, 1, 1, 0.0) for key in keys if key > operation.after]
+        return Done(1, entries=tuple(later[:1_000]), more=len(later) > 1_000)
+
+    async with trio.open_nursery() as nursery:
+        sender = SimpleNamespace(add=sent.append, is_full=False)
+        process = link_of(as_node(Cluster()), None, submit, sender, nursery)
+        process.receive((OpenShard("cart/17", SHARD_EPOCH, (), True),))
+    assert max(len(encode(each)) for each in sent) < CONTROL_FRAME_BYTES_MAX
+    assert sum(len(each.due) for each in sent) == len(keys)
+    assert [each for each in sent if not each.more] == sent[-1:]
+
+
+async def test_many_large_agents_are_read_no_faster_than_their_process_takes_them(
+    autojump_clock: Any,
+) -> None:
+    sent = list[Any]()
+    sender = SimpleNamespace(add=sent.append, is_full=False)
+
+    async def submit(operation: Any) -> Any:
+        """Each agent has three pages."""
+        await trio.sleep(1.0)
+        if not isinstance(operation, List):
+            return NotFound(1)
+        key = (operation.after or operation.prefix) + "x"
+        return Done(1, entries=(KeyValue(key, b"", 1, 1, 1, 0.0),), more=not key.endswith("xxx"))
+
+    async with trio.open_nursery() as nursery:
+        process = link_of(as_node(Cluster()), None, submit, sender, nursery)
+        process.receive(
+            [OpenAgent(f"{ANNA}{n}", SHARD_EPOCH, with_entries=True) for n in range(100)]
+        )
+        await trio.sleep(0.5)
+        sender.is_full = True
+        await trio.sleep(2.0)
+        assert len(sent) <= 64
+        sender.is_full = False
+    opened = [at for at, each in enumerate(sent) if isinstance(each, AgentOpened)]
+    assert len(opened) == 100
+    assert opened[0] < 150, "the first ones can run and sleep again before the last are loaded"

@@ -7,8 +7,10 @@ import math
 
 import msgspec
 import pytest
+import trio
 
 import muster
+from muster.agents.process.keyed import KeyedRun
 from muster.client.errors import Conflict
 from muster.testing import Cluster
 from muster_protocol.agents.expiry import IDLE, IDLE_MARKS
@@ -64,6 +66,23 @@ async def keys_of(cluster):
 
 async def exported(cluster):
     return [line async for line in cluster.states.export_lines("chat")]
+
+
+async def test_large_agents_sleep_early_when_their_process_has_too_many(
+    autojump_clock, monkeypatch
+):
+    monkeypatch.setattr("muster_protocol.agents.shard.AWAKE_BYTES_MAX", 100_000)
+    stopped = []
+    stop = KeyedRun.stop
+    monkeypatch.setattr(KeyedRun, "stop", lambda run: (stopped.append(run.start.agent), stop(run)))
+    async with Cluster(Chat) as cluster:
+        for keys, asleep in (("abc", 0), ("defgh", 5)):
+            await say(cluster, *keys, size=30_000)
+            await say(cluster, "small")
+            await trio.sleep(5.0)
+            assert len(stopped) == asleep
+        for key in "abcdefgh":
+            assert await cluster.agent("chat", key).call("count") == 1
 
 
 async def test_sizes_count_entries_and_a_quota_spares_other_programs(autojump_clock):
@@ -199,10 +218,13 @@ async def test_an_interrupted_import_leaves_no_half_agent(autojump_clock):
             await cluster.states.import_lines("chat", lines)
         assert (await cluster.states.usage()).programs[0].stored_bytes > 50_000
         await cluster.programs.start("chat")
-        assert await cluster.agent("chat", "large").call("count") == 0
+        with pytest.raises(muster.MusterError, match="import was interrupted"):
+            await cluster.agent("chat", "large").call("count")
         await cluster.programs.stop("chat")
         await cluster.set_quota("chat", 0)
         assert (await cluster.states.import_lines("chat", lines)).imported == 1
+        await cluster.programs.start("chat")
+        assert await cluster.agent("chat", "large").call("count") == 2_500
 
 
 # --- migration ------------------------------------------------------------------------------------

@@ -98,6 +98,23 @@ async def test_no_late_step_of_a_removal_touches_the_next_program(daemon):
     assert turn > 10
 
 
+async def test_a_name_is_not_free_while_shards_of_the_removed_class_can_save(daemon, monkeypatch):
+    monkeypatch.setattr("muster.agents.handlers.stored_tasks.REMOVAL_S", 0.3)
+    await deploy(daemon, keyed=True)
+    await tasks.begin_removal(agent_store(daemon.node), "chat")
+
+    async def is_running(_store, _name):
+        return True
+
+    with monkeypatch.context() as patch:
+        patch.setattr(AgentStore, "is_running", is_running)
+        with pytest.raises(Refused, match="removed program chat"):
+            await deploy(daemon, keyed=True)
+    daemon.cluster.change(commands.Put(r.STATES + "chat/2/late", b"x"))
+    await deploy(daemon, keyed=True)
+    assert r.STATES + "chat/2/late" not in records_of(daemon)
+
+
 async def test_rm_deletes_what_an_earlier_release_has_left(daemon):
     daemon.cluster.change(commands.Put(r.entries_of("chat/1/anna") + "x", b"1"))
     (row,) = (await daemon.ask("states.usage")).programs

@@ -689,6 +689,9 @@ async def test_a_class_with_keys_is_one_program_for_users(
     await daemon.ask("programs.remove", name="cart")
     assert "cart/9/late" in states("cart/9/late")
     daemon.run(10.0)
+    assert "cart/9/late" in states(), "the scheduler's own writes must not wait for pages"
+    monkeypatch.undo()
+    await stored_tasks.await_removal(daemon.node, "cart")
     assert states() == ["carts", "carts/1"], "a share has saved an agent before it ended"
 
 
