@@ -279,6 +279,23 @@ async def test_a_follower_that_cannot_apply_stops_taking_entries(autojump_clock,
         await chat.check_all_replicas()
 
 
+async def test_a_damaged_voter_with_a_full_backlog_is_repaired_beside_a_witness(
+    autojump_clock, monkeypatch
+):
+    monkeypatch.setattr("muster.store.paging.applier.BACKLOG_BYTES_MAX", 5_000)
+    async with chat_cluster(has_witness=True) as (chat, leader, *others):
+        witness, victim = sorted(others, key=lambda sim: bool(voter_of(sim)))
+        damage(victim, chat, AGENTS[0])
+        victim.host.durations_s[PAGE_LOADS] = 20.0
+        first = min(chat.acknowledged[AGENTS[0]])
+        await chat.do(leader, c.Put(first, first.encode() * 3))
+        await chat.fill(leader)
+        del victim.host.durations_s[PAGE_LOADS]
+        assert not any("agents" in name for name in witness.host.disk.files)
+        await chat.cluster.crash(witness)
+        await chat.check_all_replicas()
+
+
 async def test_a_new_leader_that_is_far_behind_hands_over(autojump_clock, monkeypatch):
     """Its disk makes progress, but it would answer nothing for a minute."""
     monkeypatch.setattr("muster.store.paging.applier.PREFETCH_PAGES_MAX", 1)
@@ -316,12 +333,13 @@ async def test_the_leader_slows_its_writes_for_a_follower_that_gains_no_ground(
 
 async def test_a_member_gets_no_seat_until_the_store_fits_its_disk(autojump_clock, monkeypatch):
     monkeypatch.setattr("muster.store.seat_manager.LARGE_BYTES", 1_000)
-    async with chat_cluster(4, founders=3) as (chat, leader, *others):
+    options = {"founders": 3, "cluster__replace_voter_after_s": 10.0}
+    async with chat_cluster(4, **options) as (chat, leader, *others):
         [spare] = [sim for sim in others if not voter_of(sim)]
         spare.host.disk.capacity_bytes = spare.host.disk.used_bytes() + 90 * MIB
         await chat.cluster.crash(next(filter(voter_of, others)))
-        await chat.cluster.until(lambda: leader.notices("raft.electorate.refused"), 900.0)
-        await trio.sleep(60.0)
+        await chat.cluster.until(lambda: leader.notices("raft.electorate.refused"), 60.0)
+        await trio.sleep(12.0)
         assert len(leader.notices("raft.electorate.refused")) == 1
         assert not voter_of(spare)
         spare.host.disk.capacity_bytes += 500 * MIB

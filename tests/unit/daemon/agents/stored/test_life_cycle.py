@@ -213,7 +213,7 @@ async def test_an_interrupted_import_leaves_no_half_agent(autojump_clock):
     lines = [json.dumps({"key": "large", "state": {"turns": 1}, "entries": entries})]
     async with Cluster(Chat) as cluster:
         await cluster.programs.stop("chat")
-        await cluster.set_quota("chat", 400_000)
+        await cluster.set_quota("chat", 150_000)
         with pytest.raises(muster.MusterError, match="quota"):
             await cluster.states.import_lines("chat", lines)
         assert (await cluster.states.usage()).programs[0].stored_bytes > 50_000
