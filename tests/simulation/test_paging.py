@@ -204,6 +204,17 @@ async def test_a_voter_catches_up_although_the_log_outruns_its_transfer(autojump
         await chat.check_all_replicas()
 
 
+async def test_the_status_shows_a_long_catch_up(autojump_clock, monkeypatch):
+    monkeypatch.setattr("muster.store.paging.problems.LARGE_BYTES", 1_000)
+    async with chat_cluster() as (chat, leader, away, _):
+        await chat.cluster.crash(away)
+        await chat.fill(leader)
+        leader.host.durations_s[PAGE_SCANS] = 5.0
+        await chat.cluster.start(away)
+        await trio.sleep(20.0)
+        assert f"{away.name} catches up" in await problems(leader)
+
+
 async def test_a_slow_backup_has_the_state_of_its_beginning(autojump_clock):
     async with chat_cluster(1) as (chat, only):
         expected = registry_of(only).digest()
@@ -252,7 +263,7 @@ async def test_the_files_stay_as_they_were_until_the_version_rises_and_there_is_
         await chat.fill(leader, 2)
         await trio.sleep(15.0)
         assert [read_superblock(sim.host.disk.mount()).format for sim in (leader, small)] == [3, 2]
-        assert "limit stays at 256.0 MiB" in await problems(small)
+        assert "limit stays at 256 MiB" in await problems(small)
         assert (await ask(leader, "store.limit")).limit_bytes == 256 * MIB
         with pytest.raises(Refused, match="no space"):
             await ask(leader, "store.limit", limit_bytes=4096 * MIB)

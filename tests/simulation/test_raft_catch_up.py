@@ -75,6 +75,7 @@ async def test_the_old_state_is_freed_before_the_new_one_is_loaded(autojump_cloc
 
     async with node_cluster(3) as cluster:
         leader, behind = await left_behind(cluster)
+        monkeypatch.setattr(voter, "stored_state", load)
         monkeypatch.setattr(snapshots, "stored_state", load)
         await cluster.start(behind)
         await catches_up(cluster, leader, behind)

@@ -16,6 +16,7 @@ from muster.base.disk_space import LOW_BYTES, RESERVE_BYTES
 from muster.base.net.peers import CONNECTION_ERRORS
 from muster.store.disk.page_files import disk_bytes
 from muster.store.paging.exchange import ask, fetch_pages
+from muster.store.paging.policy import LARGE_BYTES
 from muster.store.replica import (
     Compaction,
     check_slices,
@@ -192,6 +193,8 @@ class Snapshots:
             await self._discard_transfer()
         if remove is not None:
             await self._offload.run(remove, kind="snapshot")
+        if stored.table.size >= LARGE_BYTES:  # the log and the pages have come and gone
+            await self._offload.run(return_freed_memory, kind="snapshot")
 
     async def _make_image(self) -> None:
         try:
@@ -309,7 +312,12 @@ class Snapshots:
         if self._ports.disk_space.free_bytes < (needed := disk_bytes(size) + LOW_BYTES):
             self._pager.lacking_bytes = size
             raise DiskFull(f"the agents' data needs {needed // 2**20} MiB of free space")
-        if await fetch_pages(self._ports, self._pager.writer, peer, lacking):
+        self._pager.fetching_bytes = size
+        try:
+            unsent = await fetch_pages(self._ports, self._pager.writer, peer, lacking)
+        finally:
+            self._pager.fetching_bytes = 0
+        if unsent:
             await self._clock.sleep(DECLINE_DELAY_S)  # it repairs them, or offers a newer snapshot
             raise RemoteError("snapshot", "the other voter lacks pages of its snapshot")
 

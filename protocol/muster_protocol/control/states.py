@@ -58,12 +58,15 @@ class ClassParams(Params, frozen=True, kw_only=True):
 
 
 class AgentPiece(Result, frozen=True, kw_only=True):
-    """Some entries of an agent. Its last piece also has `saved`, the encoded `SavedState`."""
+    """Some entries of an agent. Its last piece also has `saved`, the encoded `SavedState`. The
+    others have the number and the bytes of all its entries, and the state's bytes among those."""
 
     schema: str = "muster.agent-piece/1"
     key: str
     entries: dict[str, bytes] = {}
     saved: bytes = b""
+    total_entries: int = 0
+    total_bytes: int = 0
 
 
 class ImportParams(ClassParams, frozen=True, kw_only=True):
@@ -114,6 +117,7 @@ def pieces_of(key: str, saved: bytes, entries: Mapping[str, bytes]) -> list[Agen
     """Divide an agent into pieces that each fit a message."""
     parts: list[dict[str, bytes]] = [{}]
     size = 0
+    total_bytes = len(saved)
     for name, value in entries.items():
         more = len(name.encode()) + len(value)
         if len(parts[-1]) == PIECE_ENTRIES_MAX or size + more > PIECE_BYTES_MAX:
@@ -121,8 +125,10 @@ def pieces_of(key: str, saved: bytes, entries: Mapping[str, bytes]) -> list[Agen
             size = 0
         parts[-1][name] = value
         size += more
+        total_bytes += more
     last = AgentPiece(key=key, entries=parts.pop(), saved=saved)
-    return [*(AgentPiece(key=key, entries=part) for part in parts), last]
+    first = AgentPiece(key=key, total_entries=len(entries), total_bytes=total_bytes)
+    return [*(msgspec.structs.replace(first, entries=part) for part in parts), last]
 
 
 STATE_METHODS: Final[Mapping[str, Method]] = {

@@ -72,9 +72,12 @@ def why_full(changes: Sequence[Change], *, used: int, growth: int, limit: int, v
         for change, existing, own_growth in changes
         if isinstance(change, Put) and own_growth > 0
     )
-    return (
-        "" if fits_reserve else f"the store is full (limit {limit} bytes): delete some keys first"
-    )
+    if fits_reserve:
+        return ""
+    if features.PAGES.in_cluster(version):
+        return f"the store is full (limit {limit} bytes): delete data, or see muster store limit"
+    # Sessions store the reason, so it must be that of earlier releases.
+    return f"the store is full (limit {limit} bytes): delete some keys first"
 
 
 def why_memory_is_full(changes: Sequence[Change], *, used: int, version: int) -> str:

@@ -27,13 +27,17 @@ from muster_protocol.store.commands import KeyValue
 from muster_protocol.store.divergence import hash_of
 from muster_protocol.store.page_cache import PageCache
 from muster_protocol.store.pages import NotLoaded, PageName, ReadPages, entries_in, seal, totals_of
-from muster_protocol.store.usage import entry_size
+from muster_protocol.store.usage import STATES, entry_size
 
 T = TypeVar("T")
 
 PAGE_BYTES = 32 * 1024
 """A larger page is split, unless it has only one entry. Each change of a cold page writes all of
 it. With smaller pages, the directory would take more than its 10 MiB for each GiB."""
+
+SMALL_PAGES_MAX: Final = 32_768
+"""So many pages of states have a quarter of that size. An agent's entries are read together, but
+its state is read without its neighbours."""
 
 ENTRY_MEMORY_BYTES: Final = 256
 """A decoded entry takes about this much memory besides its size."""
@@ -258,8 +262,13 @@ class PagedTable:
         page.size += growth
         self.size += growth
         self.open_bytes += growth + ENTRY_MEMORY_BYTES * keys
-        if page.size > PAGE_BYTES or (growth < 0 and page.size < PAGE_BYTES // 4):
+        bytes_max = self._bytes_max(position)
+        if page.size > bytes_max or (growth < 0 and page.size < bytes_max // 4):
             self._unsettled[self._firsts[position]] = None
+
+    def _bytes_max(self, position: int) -> int:
+        is_among_last = len(self._firsts) - position <= SMALL_PAGES_MAX  # the states come last
+        return PAGE_BYTES // 4 if is_among_last and self._firsts[position] >= STATES else PAGE_BYTES
 
     def _drop_pages(self, positions: range) -> None:
         """Remove whole pages, without reading them. The page before them gets their range."""
@@ -286,7 +295,7 @@ class PagedTable:
             if (page := self._open.get(first)) is None:
                 continue  # it was merged or dropped
             position = bisect.bisect_left(self._firsts, first)
-            if page.size > PAGE_BYTES:
+            if page.size > self._bytes_max(position):
                 self._split(position, page)
             elif position and not page.entries:
                 self._drop_pages(range(position, position + 1))
@@ -302,7 +311,7 @@ class PagedTable:
         target_size = 0
         for entry in page.sorted_entries():
             size = entry_size(entry)
-            if target_size and target_size + size > PAGE_BYTES * 2 // 3:
+            if target_size and target_size + size > self._bytes_max(position) * 2 // 3:
                 target = _OpenPage()
                 target_size = 0
                 position += 1
@@ -329,7 +338,8 @@ class PagedTable:
         """Merge each of these pages into the one before it, if both are small and in memory."""
         for position in reversed(positions):
             pair = (position - 1, position)
-            if 0 < position < len(self.names) and sum(map(self._size, pair)) <= PAGE_BYTES // 2:
+            exists = 0 < position < len(self.names)
+            if exists and sum(map(self._size, pair)) <= self._bytes_max(position) // 2:
                 with contextlib.suppress(NotLoaded):  # the scrub loads both, and merges them then
                     _, page = map(self._page, pair)
                     self._drop_pages(range(position, position + 1))

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Final
 
 from muster.control.cli.context import Context, Exit
 from muster.control.cli.render import Block, Table
-from muster_protocol.errors import LocalError, UsageError
-from muster_protocol.units import short_size
+from muster_protocol.errors import LocalError, MusterError, UsageError
+from muster_protocol.units import format_size, short_size
 
 if TYPE_CHECKING:
     import argparse
@@ -80,7 +80,8 @@ def _usage_view(result: UsageResult) -> list[Block]:
     shown = 4 if any(row[-1] for row in rows) else 3
     headings = ["PROGRAM", "SIZE", "QUOTA", "NOTE"][:shown]
     table = Table(headings, [row[:shown] for row in rows], ["SIZE", "QUOTA"])
-    used = f"the store has {short_size(result.store_bytes)} of {short_size(result.store_bytes_max)}"
+    limit = format_size(result.store_bytes_max)
+    used = f"the store has {short_size(result.store_bytes)} of {limit}"
     return [used, table] if rows else [used]
 
 
@@ -112,9 +113,16 @@ def _agents_view(name: str, result: AgentsResult) -> list[Block]:
 
 def _export(args: argparse.Namespace, context: Context) -> int:
     count = 0
-    for line in context.client.states.export_lines(args.name):
-        context.terminal.write_bytes(line.encode())
-        count += 1
+    try:
+        for line in context.client.states.export_lines(args.name):
+            context.terminal.write_bytes(line.encode())
+            count += 1
+    except (MusterError, KeyboardInterrupt):
+        if count:
+            incomplete = f"this export is incomplete: it ends after {_agents(count)}"
+            context.terminal.write_bytes(f"{incomplete}\n".encode())  # so no import accepts it
+            context.terminal.note(incomplete)
+        raise
     context.terminal.note(f"exported {_agents(count)}")
     return Exit.OK
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator
-from contextlib import aclosing
+from contextlib import aclosing, suppress
+from typing import Final
 
 import msgspec
 
@@ -41,7 +42,10 @@ from muster_protocol.programs.records import (
     allocation_key,
     entries_of,
 )
-from muster_protocol.store.commands import Done, List
+from muster_protocol.store.commands import Done, List, Operation, StoreResult
+
+EXPORT_PATIENCE_S: Final = 30.0
+EXPORT_RETRY_INTERVAL_S: Final = 0.5
 
 
 class StateHandlers(Handlers[AgentHandlerContext]):
@@ -58,11 +62,21 @@ class StateHandlers(Handlers[AgentHandlerContext]):
     async def states_export(
         self, params: s.ClassParams, caller: Caller
     ) -> AsyncGenerator[s.AgentPiece]:
-        store = await self._store_for("an export")
+        await (await self._store_for("an export")).keyed_class(params.name)
+        store = AgentStore(self._read_patiently)
         self._audit.command(caller, "state export", {"program": params.name})
         async with aclosing(transfer.export(store, params.name)) as pieces:
             async for piece in pieces:
                 yield piece
+
+    async def _read_patiently(self, operation: Operation) -> StoreResult:
+        """An export may take minutes, and should outlast an election. Errors: Refused."""
+        deadline = self._clock.now() + EXPORT_PATIENCE_S
+        while self._clock.now() < deadline:
+            with suppress(Refused):  # the last attempt reports it
+                return await StoredRecords(self._node).execute(operation)
+            await self._clock.sleep(EXPORT_RETRY_INTERVAL_S)  # until there is a leader
+        return await StoredRecords(self._node).execute(operation)
 
     async def states_import(self, params: s.ImportParams, caller: Caller) -> s.PiecesResult:
         store = await self._store_for("an import")

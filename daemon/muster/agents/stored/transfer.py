@@ -12,6 +12,7 @@ code is `IMPORTING`, so it refuses calls until it is imported again or reset.
 from __future__ import annotations
 
 import functools
+import math
 from collections.abc import AsyncGenerator
 from typing import TYPE_CHECKING, Final
 
@@ -27,8 +28,18 @@ from muster_protocol.control.states import AgentPiece, ImportParams, PiecesResul
 from muster_protocol.errors import Refused
 from muster_protocol.programs.agent_names import called_name, key_of, shard_of
 from muster_protocol.programs.records import STATES, entries_of
-from muster_protocol.store.commands import BulkTransaction, Condition, Done, Get, Put, Summarize
+from muster_protocol.store.commands import (
+    BulkTransaction,
+    Condition,
+    Done,
+    Get,
+    Measure,
+    Measured,
+    Put,
+    Summarize,
+)
 from muster_protocol.store.deletions import TASKS
+from muster_protocol.store.usage import ENTRY_BYTES
 
 if TYPE_CHECKING:
     from muster.base.world import Clock
@@ -105,6 +116,8 @@ async def _write_piece(
         if not (params.replace or _is_blank(found.entry.value)):
             return 0
         expected = found.entry.revision
+        if not piece.saved:
+            await _check_space(store, params.name, agent, piece)
     # The replies are not imported, so a call that is retried from before has an unknown outcome.
     saved = SAVED_STATES.decode(piece.saved or _BLANK)
     saved = replace(saved, epoch=0, answers={}, forgotten=found.revision)
@@ -120,6 +133,20 @@ async def _write_piece(
     if not revision:
         raise Refused("conflict", f"somebody has changed {params.name} during the import")
     return revision
+
+
+async def _check_space(store: AgentStore, name: str, agent: str, first: AgentPiece) -> None:
+    """The first piece deletes the existing agent, so all pieces must fit. Errors: Refused."""
+    measured = await store.execute(Measure())
+    assert isinstance(measured, Measured), "a read always succeeds"
+    existing = (await store.summaries(Summarize(agent, limit=1))).agents
+    overhead = (first.total_entries + 2) * (len(entries_of(agent).encode()) + ENTRY_BYTES)
+    growth = first.total_bytes + overhead - sum(each.stored_bytes for each in existing)
+    stays = f"so {called_name(agent)} stays as it is"
+    if measured.programs.get(name, 0) + growth > measured.quotas.get(name, math.inf):
+        raise Refused("full", f"the import would exceed the quota, {stays}: raise --quota")
+    if measured.store_bytes + growth > measured.store_bytes_max:
+        raise Refused("full", f"the import would not fit the store, {stays}: muster store limit")
 
 
 def _is_blank(value: bytes) -> bool:

@@ -17,10 +17,11 @@ from muster.health.monitor.node_problems import (
 from muster.health.monitor.own_lease import pause_problem
 from muster.membership.member_problems import Absence, classify_absence, fix_missing
 from muster.store.requests import NO_VOTER_REACHED
+from muster_protocol.base import features
 from muster_protocol.base.wire.membership import PRESENT, MemberState
 from muster_protocol.health.problems import QUORUM
 from muster_protocol.health.signs import nearly_full
-from muster_protocol.limits import STORE_BYTES_MAX, STORE_LIMIT_BYTES_MAX
+from muster_protocol.limits import STORE_LIMIT_BYTES_MAX
 from muster_protocol.store import reserve
 from muster_protocol.store.quorum import Standing
 from muster_protocol.types import Severity
@@ -315,7 +316,10 @@ def leader_problems(node: HealthContext) -> Iterator[Problem]:
             severity = Severity.ERROR if used >= QUOTA_FULL * quota else Severity.WARNING
             yield make_problem(node, f"quota:{name}", text, fix, host="", severity=severity)
     fix = "delete what nobody needs: muster state list, then state reset, rm or kv del"
-    if registry.paged.size > STORE_BYTES_MAX and registry.store_bytes_max < STORE_LIMIT_BYTES_MAX:
+    if (
+        features.PAGES.in_cluster(registry.version)
+        and registry.store_bytes_max < STORE_LIMIT_BYTES_MAX
+    ):
         fix += "; or raise muster store limit"
     if any(reserve.is_full(*each) for each in registry.limits.values()):
         yield make_problem(node, "store", reserve.FULL, fix, host="")

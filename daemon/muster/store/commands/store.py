@@ -20,7 +20,7 @@ from muster.control.cli.sizes import size
 from muster.store.commands import recovery
 from muster.store.commands.contents import Contents, counted, outline_of
 from muster_protocol.errors import LocalError, UsageError
-from muster_protocol.units import short_size
+from muster_protocol.units import format_size, short_size
 
 if TYPE_CHECKING:
     import argparse
@@ -316,9 +316,9 @@ def _ask(directory: Path, cluster: str, context: Context) -> None:
 
 def _limit_view(result: LimitResult) -> list[Block]:
     """The limit, and the disk space for a full store and a second copy during a repair."""
-    disk = short_size(result.limit_bytes * 5 // 2)
+    disk = format_size(result.limit_bytes * 5 // 2)
     return [
-        f"the store has {short_size(result.store_bytes)} of {short_size(result.limit_bytes)}",
+        f"the store has {format_size(result.store_bytes)} of {format_size(result.limit_bytes)}",
         f"when it is full, each voter needs {disk} of disk space for it",
     ]
 

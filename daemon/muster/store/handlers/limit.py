@@ -12,7 +12,7 @@ from muster_protocol.limits import STORE_BYTES_MAX, STORE_LIMIT_BYTES_MAX
 from muster_protocol.store import reserve
 from muster_protocol.store.capacity import LIMIT, UNMIGRATED
 from muster_protocol.store.commands import Measure, Measured
-from muster_protocol.units import short_size
+from muster_protocol.units import format_size
 
 
 class LimitHandlers(Handlers[StoreAccess]):
@@ -28,10 +28,10 @@ class LimitHandlers(Handlers[StoreAccess]):
                 store_bytes=measured.store_bytes, limit_bytes=measured.store_bytes_max
             )
         if not STORE_BYTES_MAX <= limit <= STORE_LIMIT_BYTES_MAX:
-            bounds = f"{short_size(STORE_BYTES_MAX)} and {short_size(STORE_LIMIT_BYTES_MAX)}"
+            bounds = f"{format_size(STORE_BYTES_MAX)} and {format_size(STORE_LIMIT_BYTES_MAX)}"
             raise UsageError(f"the limit must be between {bounds}")
         if limit < measured.store_bytes_max and reserve.is_full(measured.store_bytes, limit):
-            reason = f"the store has {short_size(measured.store_bytes)}, and would be full"
+            reason = f"the store has {format_size(measured.store_bytes)}, and would be full"
             raise Refused("conflict", f"{reason}: delete some data first")
         if await records.read(UNMIGRATED) is not None:
             reason = "a voter has no space to move the agents' data to its disk"

@@ -55,6 +55,8 @@ class Pager:
             replace_state=replace_state,
         )
         self.admission = Admission(stored, self.loader, self.writer, on_stall=hand_over)
+        self.fetching_bytes = 0
+        """The size of the pages that the present catch-up has to fetch."""
         self.lacking_bytes = 0
         """The size of the pages that this voter has declined to fetch, for lack of space."""
         replica.may_apply = self.applier.may_apply

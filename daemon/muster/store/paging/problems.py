@@ -11,7 +11,7 @@ from muster.store.paging.policy import LARGE_BYTES
 from muster_protocol.health.sign_rules import DISK_HANG_S
 from muster_protocol.limits import STORE_BYTES_MAX
 from muster_protocol.types import Severity
-from muster_protocol.units import short_size
+from muster_protocol.units import format_size
 
 if TYPE_CHECKING:
     from muster.store.paging.pager import Pager
@@ -37,6 +37,9 @@ def page_problems(pager: Pager, name: str, free_bytes: int) -> Iterator[PageProb
     elif pager.stored.is_damaged:
         text = f"{name} repairs damaged data of agents from the other voters"
         yield PageProblem("pages", text, f"check the disk of {name}: dmesg", Severity.WARNING)
+    elif pager.fetching_bytes >= LARGE_BYTES:
+        text = f"{name} catches up: it fetches {format_size(pager.fetching_bytes)} of agents' data"
+        yield PageProblem("pages", text, "stop no other voter meanwhile", Severity.WARNING)
     elif pager.applier.stalled_s >= DISK_HANG_S:
         text = f"{name} does not apply the log: it waits for the database with the agents' data"
         yield PageProblem("pages", text, f"check the disk of {name}: dmesg; df -h")
@@ -46,6 +49,6 @@ def page_problems(pager: Pager, name: str, free_bytes: int) -> Iterator[PageProb
         text = f"the disk of {name} is too small for a catch-up or a repair of the agents' data"
         if pager.writer.is_unmigrated:
             text = f"{name} has no space to move the agents' data to its disk, so the store's "
-            text += f"limit stays at {short_size(STORE_BYTES_MAX)}"
-        fix = f"keep {short_size(needed)} free on {name}, or delete data: muster state list"
+            text += f"limit stays at {format_size(STORE_BYTES_MAX)}"
+        fix = f"keep {format_size(needed)} free on {name}, or delete data: muster state list"
         yield PageProblem("pages-space", text, fix, Severity.WARNING)
