@@ -227,6 +227,19 @@ async def test_an_interrupted_import_leaves_no_half_agent(autojump_clock):
         assert await cluster.agent("chat", "large").call("count") == 2_500
 
 
+async def test_an_import_that_cannot_fit_leaves_the_existing_agent(autojump_clock):
+    entries = dict.fromkeys(map(str, range(2_500)), 1)
+    lines = [json.dumps({"key": "anna", "state": {"turns": 1}, "entries": entries})]
+    async with Cluster(Chat) as cluster:
+        await say(cluster, "anna")
+        before = await exported(cluster)
+        await cluster.programs.stop("chat")
+        await cluster.set_quota("chat", 150_000)
+        with pytest.raises(muster.MusterError, match="chat/anna stays as it is"):
+            await cluster.states.import_lines("chat", lines, replace=True)
+        assert await exported(cluster) == before
+
+
 # --- migration ------------------------------------------------------------------------------------
 
 
