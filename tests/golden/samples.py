@@ -59,7 +59,8 @@ SIGNAL: Final = Signal(
     sequence=12,
 )
 
-PAGE_NAME, PAGE = pages.seal(
+# The name has the hash of the bytes, and so it pins those, too.
+PAGE_NAME, _ = pages.seal(
     [commands.KeyValue("\0states/a", b"v", 3, 2, 1, 1.5)], hash_sum=5, size=74
 )
 
@@ -163,7 +164,6 @@ SAMPLES: Final[Mapping[str, tuple[Any, ...]]] = {
         page_messages.DiskStateWanted(),
     ),
     "page-1.7": (
-        {PAGE_NAME: PAGE},
         slices.DirectorySlice([""], [PAGE_NAME]),
         slices.UsageSlice({"a": 74}, {"a": {"c0": 1}}),
     ),

@@ -383,7 +383,9 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
                                                protocol("agents.planned:BACKOFF_MAX_S"),
                                                protocol("agents.planned:FAILURES_FOR_PROBLEM")],
         "shards of a keyed class": [protocol("programs.agent_names:SHARDS")],
-        "idle keyed agent sleeps": [protocol("agents.shard:IDLE_TIMEOUT_S")],
+        "idle keyed agent sleeps": [protocol("agents.shard:IDLE_TIMEOUT_S"),
+                                    protocol("agents.shard:CROWDED_IDLE_TIMEOUT_S"),
+                                    protocol("agents.shard:AWAKE_BYTES_MAX")],
         "restart backoff of a shard": [protocol("scheduler.instances:SHARD_BACKOFF_S_MAX")],
         "failed host gets its shards back": [protocol("scheduler.instances:FAILBACK_DELAY_S")],
         "wait for the cluster with `--when-alone keep`": [

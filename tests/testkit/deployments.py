@@ -20,7 +20,7 @@ from muster.client.blocking import Client
 from muster.client.errors import Failed, Unsupported
 from muster.control.cli.context import Context
 from muster.scheduler.handlers.volume_status import allocation_of
-from muster.store.commands.contents import contents_of
+from muster.store.commands.contents import outline_of
 from muster_protocol.control.backups import VolumeHostRow
 from muster_protocol.errors import Refused
 from muster_protocol.programs.exchange import HealthChecked
@@ -164,7 +164,7 @@ class Deployments:
             cluster=self.hosts.id,
             revision=state.revision,
             hosts=list(HOSTS),
-            contents=contents_of(state),
+            contents=outline_of(SimpleNamespace(slices=slices, header=state))[1],
             missing={},
             volumes={"web": self._export(state)} if "--data" in self.options else {},
         )

@@ -10,8 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from muster.control.cli.parser import UNITS_S, count, pair, seconds
-from muster.control.cli.sizes import UNITS, size
+from muster.control.cli.parser import UNITS, UNITS_S, count, pair, seconds, size
 from muster_protocol.errors import UsageError
 from muster_protocol.programs.records import GPU, REPLICAS_MAX, Artifact, Health, Route
 from muster_protocol.types import MAIL_ADDRESS

@@ -14,9 +14,8 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from muster.control.cli.context import Command, Context, Exit
-from muster.control.cli.parser import Parser, Verbs
+from muster.control.cli.parser import Parser, Verbs, size
 from muster.control.cli.render import Block, Styled
-from muster.control.cli.sizes import size
 from muster.store.commands import recovery
 from muster.store.commands.contents import Contents, counted, outline_of
 from muster_protocol.errors import LocalError, UsageError

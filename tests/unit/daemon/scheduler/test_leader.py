@@ -58,6 +58,7 @@ class Term:
     def __init__(self, registry: Registry) -> None:
         self.registry = registry
         self.count = registry.count
+        self.has_saved = registry.usage.has_saved
         self.has_ended = False
         self.is_confirmed = self.commits = True
         self.rounds: list[list[Operation]] = []

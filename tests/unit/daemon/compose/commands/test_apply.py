@@ -84,7 +84,9 @@ def test_the_project_of_the_manual_is_built_once_and_then_unchanged(project):
     fake_docker(project.engine, saved_image([b"base", b"new code"]))
     assert "keeps its deployed image" in project.apply(text)
     assert "member web: pushed image: " in project.apply(text, "--build", code=2)
-    Path("maintenance.yaml").write_text(re.findall(r"(?s)```yaml\n(.*?)```", page)[-1])
+    page = (ROOT / "docs/reference/container-details.md").read_text(encoding="utf-8")
+    [override] = [each for each in re.findall(r"(?s)```yaml\n(.*?)```", page) if "# maint" in each]
+    Path("maintenance.yaml").write_text(override)
     project.apply(text, "maintenance.yaml", "--yes")
     assert list(project.stored().task.member_names) == ["db", "dump"]
 
