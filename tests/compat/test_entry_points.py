@@ -131,8 +131,9 @@ def test_workers_of_a_recent_release_run_on_with_todays_files(
         muster(first, "move", name, "--to", target.name)
         assert node_of(first, name) == target.name
         if name == "app":
-            ran_on = (target.directory / "data/srv/app/hosts").read_text().split()
-            assert ran_on[-2:] == [source, target.name]
+            ran_on = (target.directory / "data/srv/app/hosts").read_text
+            both = f"{source}\n{target.name}\n"
+            wait_for(lambda read=ran_on, both=both: read().endswith(both), IN_TIME_S, "no data")
     assert muster(first, "call", "counter", "Add") == "3\n"
     assert "twice" not in (tmp_path / "told").read_text()
     assert_nothing_was_skipped(cluster)

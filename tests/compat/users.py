@@ -29,7 +29,6 @@ from muster_protocol.programs import records as r
 from muster_protocol.programs.history import DECLARATIONS
 from muster_protocol.programs.rollouts import ROLLOUT_RECORDS
 from muster_protocol.scheduler.secret_files import unseal
-from muster_protocol.scheduler.stored import items
 from muster_protocol.store.leases import CLAIMS, LOCKS
 from muster_protocol.types import Severity
 from simulation.test_programs import Site
@@ -245,7 +244,7 @@ def records(files: Files, keys: Keyring) -> dict[str, Any]:
     voter = read_voter(files)
     assert voter is not None
     found = {}
-    for item in items(voter.registry.read, r.PREFIX):
+    for item in filter(lambda each: each.key < "\1", voter.registry.capture().all_entries()):
         decoder = next((each for to, each in DECODERS.items() if item.key.startswith(to)), None)
         value: Any = item.value if decoder is None else decoder.decode(item.value)
         if item.key.startswith(r.SECRETS):

@@ -21,7 +21,7 @@ class PagingPolicy(msgspec.Struct, frozen=True):
     open_bytes: int = 24 * MIB
     """The decoded pages. A snapshot seals the changed ones at once, which takes up to 50 ms."""
 
-    cached_bytes: int = 16 * MIB
+    cached_bytes: int = 24 * MIB
     """The sealed pages that stay in memory, beside the kernel's own cache."""
 
     write_bytes: int = 4 * MIB
