@@ -56,8 +56,9 @@ class SimPages:
         self.write(dict.fromkeys(sorted(names), b""))
 
     def shrink(self, spare_bytes: int) -> bool:
-        data = _encoded(self.read(self.names()))
-        if self._end - len(data) > spare_bytes:
+        used = sum(_HEAD.size + len(name) + size for name, (_, size) in self._opened().items())
+        if self._end - used > spare_bytes:
+            data = _encoded(self.read(self.names()))
             with self.released():
                 write_atomically(self._files, self._name, data)
         return False

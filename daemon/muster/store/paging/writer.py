@@ -111,10 +111,8 @@ class PageWriter:
         stored = self._stored
         if self._must_list:
             await self._list()
-        if names := list(itertools.islice(self._garbage, DELETE_PAGES_MAX)):
-            await stored.run(functools.partial(stored.database.delete, names))
-            self._garbage.difference_update(names)
-            self._shrink_at = self._clock.now() + QUIET_S
+        if self._garbage:
+            await self._delete_some()
         if stored.table.cache.unwritten_bytes >= self._policy.write_bytes:
             await self._write_oldest()
         elif self._must_migrate:
@@ -174,6 +172,17 @@ class PageWriter:
                 await self._step()
 
     # --- deleting -----------------------------------------------------------------------------
+
+    async def _delete_some(self) -> None:
+        """SQLite searches all unused blocks for each one that it returns, which would take many
+        minutes after a large deletion. So the file shrinks while the pages are deleted."""
+        stored = self._stored
+        shrink = functools.partial(stored.database.shrink, 3 * self._policy.obsolete_bytes)
+        if self.is_disk_full or not await stored.run(shrink):
+            names = list(itertools.islice(self._garbage, DELETE_PAGES_MAX))
+            await stored.run(functools.partial(stored.database.delete, names))
+            self._garbage.difference_update(names)
+        self._shrink_at = self._clock.now() + QUIET_S
 
     def table_replaced(self) -> None:
         """Compare the database with the table of an installed snapshot."""
