@@ -53,9 +53,9 @@ MOMENTS: Final = {
 BITS: Final = {
     "file header": 2,
     "schema": 3,
-    "page headers": 25,
-    "index pages": 40,
-    "anywhere": 60,
+    "page headers": 50,
+    "index pages": 75,
+    "anywhere": 100,
     "WAL": 20,
 }
 """The bits that flip at once. One part after the other is hit, or the worst would hide the rest."""

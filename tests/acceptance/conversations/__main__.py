@@ -2,7 +2,7 @@
 
 Two clusters take turns: a large one, and one with 600 conversations. Each daemon has the memory
 limit of its unit, which also bounds its page cache. A turn reads all 100 messages of its agent,
-adds two, and deletes the two oldest. Each reply is compared with a ledger.
+and adds two. Each fifth turn deletes the oldest ten. Each reply is compared with a ledger.
 
 600 agents would all stay awake. So one comparison puts the agents of both clusters to sleep right
 after each turn, and another one leaves them alone. Memory is the peak of the anonymous memory of
@@ -190,9 +190,9 @@ class Trial:
                 saved.write_text(json.dumps(site.ledger.counts))
                 site.nodes = site.cluster.nodes
                 site.boot(*site.nodes[1:])
-            with self.watched("two join") if site is self.large else contextlib.nullcontext():
                 with site.leader().client() as client:
                     client.call("raft.voters", size=3)
+            with self.watched("catch-up") if site is self.large else contextlib.nullcontext():
                 site.await_voters(BULK_TIMEOUT_S)
             command(site.leader(), "start", NAME)
             await_balance(site)
@@ -279,9 +279,9 @@ STEPS: Final = {
     "turns": Trial.turns,
     "memory": Trial.memory,
     "restart": Trial.restart,
-    "backup": Trial.backup,
     "failover": Trial.failover,
     "replace": Trial.replace,
+    "backup": Trial.backup,
     "export": Trial.export,
     "remove": Trial.remove,
 }

@@ -86,7 +86,8 @@ class Ledger:
             for line in map(json.loads, client.states.export_lines(NAME)):
                 key, count = line["key"], line["state"]["count"]
                 self._observe(key, count)
-                if line["entries"] != self._entries(key, count - MESSAGES, count):
+                kept = max(MESSAGES, len(line["entries"]))
+                if line["entries"] != self._entries(key, count - kept, count):
                     raise Violation(f"the export of {key} has wrong messages")
                 missing.remove(key)
         if missing:
