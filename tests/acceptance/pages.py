@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import Final
 
 from acceptance.catalog import require
-from acceptance.conversations.ledger import Ledger, Tally
+from acceptance.conversations.ledger import AT_ONCE_S, Ledger, Tally
 from acceptance.conversations.site import TIMEOUT_S, Site, command, state_of
 from acceptance.cuts import Violation, say
 from muster.node.commands.local_cluster import LocalCluster, LocalNode
@@ -150,7 +150,7 @@ class Trial:
                     self.logs.mkdir(parents=True, exist_ok=True)
                     node.log_path.symlink_to(self.logs.absolute() / f"{directory.name}-{node.name}")
             site = Site(stack.enter_context(cluster), Ledger(CONVERSATIONS, 250), start_small)
-            site.ledger.idle_s = 0.05
+            site.ledger.idle_s = AT_ONCE_S
             for node in site.nodes:
                 node.start(releases.environment(self.release))
             command(site.leader(), "upgrade", "--finish")

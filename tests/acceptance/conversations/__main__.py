@@ -2,7 +2,7 @@
 
 Two clusters take turns: a large one, and one with 600 conversations. Each daemon has the memory
 limit of its unit, which also bounds its page cache. A turn reads all 100 messages of its agent,
-and adds two. Each fifth turn deletes the oldest ten. Each reply is compared with a ledger.
+adds two, and deletes the two oldest. Each reply is compared with a ledger.
 
 600 agents would all stay awake. So one comparison puts the agents of both clusters to sleep right
 after each turn, and another one leaves them alone. Memory is the peak of the anonymous memory of
@@ -29,7 +29,7 @@ from pathlib import Path
 from typing import Final
 
 from acceptance.catalog import require
-from acceptance.conversations.ledger import NAME, Ledger, Tally
+from acceptance.conversations.ledger import AT_ONCE_S, NAME, Ledger, Tally
 from acceptance.conversations.site import BULK_TIMEOUT_S, Site, command, disk_mib, state_of
 from acceptance.cuts import Violation, positive, say
 from muster.node.commands.local_cluster import POLL_INTERVAL_S, LocalCluster, LocalNode
@@ -195,7 +195,9 @@ class Trial:
             with self.watched("catch-up") if site is self.large else contextlib.nullcontext():
                 site.await_voters(BULK_TIMEOUT_S)
             command(site.leader(), "start", NAME)
+            site.ledger.idle_s = AT_ONCE_S  # or the shards would check again only in a minute
             await_balance(site)
+            site.ledger.idle_s = IDLE_TIMEOUT_S
         self.report(
             "store, MiB", answer_of(self.large.leader(), "states.usage").store_bytes / 2**20
         )
@@ -216,7 +218,9 @@ class Trial:
         return float(turns / self.args.seconds)
 
     def turns(self) -> None:
-        self.compare("turns/s, all asleep", lambda site: self._turns_per_s(site, 0.05), least=0.6)
+        self.compare(
+            "turns/s, all asleep", lambda site: self._turns_per_s(site, AT_ONCE_S), least=0.6
+        )
         self.compare("turns/s, left awake", lambda site: self._turns_per_s(site, IDLE_TIMEOUT_S))
 
     def memory(self) -> None:

@@ -28,6 +28,8 @@ NAME: Final = "chat"
 MESSAGES: Final = 100
 REPLY_TIMEOUT_S: Final = 120.0
 RETRY_INTERVAL_S: Final = 0.2
+AT_ONCE_S: Final = 0.05
+"""With this `idle_s`, an agent sleeps right after its turn."""
 
 
 class Tally(msgspec.Struct):
@@ -86,8 +88,7 @@ class Ledger:
             for line in map(json.loads, client.states.export_lines(NAME)):
                 key, count = line["key"], line["state"]["count"]
                 self._observe(key, count)
-                kept = max(MESSAGES, len(line["entries"]))
-                if line["entries"] != self._entries(key, count - kept, count):
+                if line["entries"] != self._entries(key, count - MESSAGES, count):
                     raise Violation(f"the export of {key} has wrong messages")
                 missing.remove(key)
         if missing:

@@ -7,9 +7,6 @@ import msgspec
 import muster
 from muster_protocol.agents import shard
 
-KEPT = 100
-SURPLUS = 10
-
 
 class State(msgspec.Struct):
     count: int = 0
@@ -30,13 +27,12 @@ class Conversation(muster.Agent):
         """Add the messages if `after` others came before. Returns the earlier count and checksum,
         and whether this call woke the agent. All agents of the process sleep after `idle_s`."""
         shard.IDLE_TIMEOUT_S = idle_s
-        checksum = zlib.crc32("".join(list(self.entries.values())[-KEPT:]).encode())
+        checksum = zlib.crc32("".join(self.entries.values()).encode())
         found = self.state.count, checksum, self.was_asleep
         self.was_asleep = False
         if after == self.state.count:
             for message in messages:
+                del self.entries[next(iter(self.entries))]
                 self.entries[f"{self.state.count:06}"] = message
                 self.state.count += 1
-        if len(self.entries) >= KEPT + SURPLUS:
-            self.entries.delete_range(stop=f"{self.state.count - KEPT:06}")
         return found
