@@ -251,8 +251,10 @@ class Trial:
         site = self.large
         leader = site.leader()
         node = site.others(leader)[0]
+        former = answer_of(node, "raft").node
         with self.watched("replacement"):
             node.kill_host()
+            command(leader, "raft", "remove", former)
             for name in (state_of(node), node.directory / "worker"):
                 shutil.rmtree(name)
             site.call_each_shard(leader)
