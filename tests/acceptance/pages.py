@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import Final
 
 from acceptance.catalog import require
-from acceptance.conversations.ledger import Ledger, Tally
+from acceptance.conversations.ledger import AT_ONCE_S, Ledger, Tally
 from acceptance.conversations.site import TIMEOUT_S, Site, command, state_of
 from acceptance.cuts import Violation, say
 from muster.node.commands.local_cluster import LocalCluster, LocalNode
@@ -53,9 +53,9 @@ MOMENTS: Final = {
 BITS: Final = {
     "file header": 2,
     "schema": 3,
-    "page headers": 25,
-    "index pages": 40,
-    "anywhere": 60,
+    "page headers": 50,
+    "index pages": 75,
+    "anywhere": 100,
     "WAL": 20,
 }
 """The bits that flip at once. One part after the other is hit, or the worst would hide the rest."""
@@ -150,7 +150,7 @@ class Trial:
                     self.logs.mkdir(parents=True, exist_ok=True)
                     node.log_path.symlink_to(self.logs.absolute() / f"{directory.name}-{node.name}")
             site = Site(stack.enter_context(cluster), Ledger(CONVERSATIONS, 250), start_small)
-            site.ledger.idle_s = 0.05
+            site.ledger.idle_s = AT_ONCE_S
             for node in site.nodes:
                 node.start(releases.environment(self.release))
             command(site.leader(), "upgrade", "--finish")

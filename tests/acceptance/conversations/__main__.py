@@ -29,7 +29,7 @@ from pathlib import Path
 from typing import Final
 
 from acceptance.catalog import require
-from acceptance.conversations.ledger import NAME, Ledger, Tally
+from acceptance.conversations.ledger import AT_ONCE_S, NAME, Ledger, Tally
 from acceptance.conversations.site import BULK_TIMEOUT_S, Site, command, disk_mib, state_of
 from acceptance.cuts import Violation, positive, say
 from muster.node.commands.local_cluster import POLL_INTERVAL_S, LocalCluster, LocalNode
@@ -190,12 +190,14 @@ class Trial:
                 saved.write_text(json.dumps(site.ledger.counts))
                 site.nodes = site.cluster.nodes
                 site.boot(*site.nodes[1:])
-            with self.watched("two join") if site is self.large else contextlib.nullcontext():
                 with site.leader().client() as client:
                     client.call("raft.voters", size=3)
+            with self.watched("catch-up") if site is self.large else contextlib.nullcontext():
                 site.await_voters(BULK_TIMEOUT_S)
             command(site.leader(), "start", NAME)
+            site.ledger.idle_s = AT_ONCE_S  # or the shards would check again only in a minute
             await_balance(site)
+            site.ledger.idle_s = IDLE_TIMEOUT_S
         self.report(
             "store, MiB", answer_of(self.large.leader(), "states.usage").store_bytes / 2**20
         )
@@ -216,7 +218,9 @@ class Trial:
         return float(turns / self.args.seconds)
 
     def turns(self) -> None:
-        self.compare("turns/s, all asleep", lambda site: self._turns_per_s(site, 0.05), least=0.6)
+        self.compare(
+            "turns/s, all asleep", lambda site: self._turns_per_s(site, AT_ONCE_S), least=0.6
+        )
         self.compare("turns/s, left awake", lambda site: self._turns_per_s(site, IDLE_TIMEOUT_S))
 
     def memory(self) -> None:
@@ -247,8 +251,10 @@ class Trial:
         site = self.large
         leader = site.leader()
         node = site.others(leader)[0]
+        former = answer_of(node, "raft").node
         with self.watched("replacement"):
             node.kill_host()
+            command(leader, "raft", "remove", former)
             for name in (state_of(node), node.directory / "worker"):
                 shutil.rmtree(name)
             site.call_each_shard(leader)
@@ -279,9 +285,9 @@ STEPS: Final = {
     "turns": Trial.turns,
     "memory": Trial.memory,
     "restart": Trial.restart,
-    "backup": Trial.backup,
     "failover": Trial.failover,
     "replace": Trial.replace,
+    "backup": Trial.backup,
     "export": Trial.export,
     "remove": Trial.remove,
 }

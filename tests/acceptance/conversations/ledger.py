@@ -28,6 +28,8 @@ NAME: Final = "chat"
 MESSAGES: Final = 100
 REPLY_TIMEOUT_S: Final = 120.0
 RETRY_INTERVAL_S: Final = 0.2
+AT_ONCE_S: Final = 0.05
+"""With this `idle_s`, an agent sleeps right after its turn."""
 
 
 class Tally(msgspec.Struct):
