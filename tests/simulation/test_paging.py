@@ -61,6 +61,19 @@ async def test_all_voters_lose_power_and_apply_their_logs_to_cold_pages(autojump
         assert registry_of(leader).paged.open_bytes <= TINY.open_bytes
 
 
+async def test_a_slow_replay_on_all_voters_causes_no_handover(autojump_clock, monkeypatch):
+    monkeypatch.setattr("muster.store.paging.applier.PREFETCH_PAGES_MAX", 0)
+    async with chat_cluster() as (chat, *nodes):
+        monkeypatch.setattr("muster.store.snapshots.Snapshots.take_if_due", lambda *_: None)
+        await chat.fill(nodes[0], 1)
+        await chat.cluster.power_off(*nodes)
+        for sim in nodes:
+            sim.host.durations_s[PAGE_LOADS] = 0.3
+        await chat.cluster.start()
+        await chat.check_all_replicas()
+        assert not any(sim.notices("store.pages.hands.over") for sim in nodes)
+
+
 async def test_a_leader_whose_reads_stall_hands_over_and_still_counts_for_the_quorum(
     autojump_clock,
 ):

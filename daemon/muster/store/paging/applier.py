@@ -52,6 +52,7 @@ class Applier:
         loader: PageLoader,
         writer: PageWriter,
         *,
+        started_at_index: int,
         on_progress: Callable[[], None],
         on_stall: Callable[[], None],
     ) -> None:
@@ -60,6 +61,8 @@ class Applier:
         self._clock = stored.world.clock
         self._loader = loader
         self._writer = writer
+        self._started_at_index = started_at_index
+        """The end of the log at the start. After a power cut, no voter replays it any sooner."""
         self._on_progress = on_progress
         self._on_stall = on_stall
         self._idle = trio.lowlevel.ParkingLot()
@@ -152,7 +155,7 @@ class Applier:
             await self._until_behind()
             newest = backlog[-1].index if backlog else 0
             await self._clock.sleep(LAG_S)
-            if backlog and backlog[0].index <= newest:
+            if backlog and self._started_at_index < backlog[0].index <= newest:
                 self._on_stall()
 
     async def _watch(self) -> None:

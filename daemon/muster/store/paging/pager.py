@@ -44,7 +44,12 @@ class Pager:
         self.writer = PageWriter(stored, ports.notify)
         self.server = PageServer(stored, journal)
         self.applier = Applier(
-            stored, self.loader, self.writer, on_progress=on_progress, on_stall=hand_over
+            stored,
+            self.loader,
+            self.writer,
+            started_at_index=journal.last_index,
+            on_progress=on_progress,
+            on_stall=hand_over,
         )
         self.repair = Repair(
             stored,
