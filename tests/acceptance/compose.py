@@ -321,6 +321,7 @@ class Comparer:
         restart = service.pop("restart", "")
         is_once = member.pop("once", False)
         yield "once", "service_completed_successfully" in conditions, is_once
+        yield "migration", is_once, member.pop("migration", False)
         policy = {"always": "alone", "unless-stopped": "alone", "no": "no"}.get(
             restart, "on-failure"
         )
