@@ -35,11 +35,7 @@ from muster.runtime.bus import SUBSCRIPTIONS_MAX
 from muster.store.links import QUEUE_BYTES_MAX, QUEUE_FRAMES_MAX
 from muster.store.proposals import URGENT_BYTES, URGENT_COMMANDS
 from muster_protocol.base.crypto.sealing import CANDIDATES_MAX, PEERS_MAX
-from muster_protocol.limits import (
-    PUSH_PULL_MEMBERS_MAX,
-    WAITING_BYTES_MAX,
-    WAITING_COMMANDS_MAX,
-)
+from muster_protocol.limits import PUSH_PULL_MEMBERS_MAX, WAITING_BYTES_MAX, WAITING_COMMANDS_MAX
 from muster_protocol.signals.relay import RING_BYTES_MAX, RING_SIGNALS_MAX
 from muster_protocol.types import Size
 from muster_simulator.machines.voter import sizes_of_core

@@ -141,6 +141,7 @@ class Month:
         held = SimpleNamespace(voters=voters, size=3, is_voter=lambda node: node in voters)
         consistency = SimpleNamespace(
             configuration=held,
+            applied=None,
             evidence=lambda: SimpleNamespace(voters=voters, reachable=self.present()),
         )
         refusals = SimpleNamespace(latest=lambda *_, **__: None)

@@ -15,14 +15,7 @@ from deviations.table import deviation
 from muster.base.files import DiskFiles
 from muster.store.disk.superblock import SnapshotStore
 from muster.store.replica import SnapshotPolicy
-from muster_protocol.base.wire.raft import (
-    Ack,
-    Configuration,
-    Entry,
-    Manifest,
-    SnapshotOffer,
-    Voter,
-)
+from muster_protocol.base.wire.raft import Ack, Configuration, Entry, Manifest, SnapshotOffer, Voter
 from muster_protocol.errors import RemoteError, StorageCorrupt
 from muster_protocol.store.commands import Command, Delete, Get, Operation, Put
 from muster_protocol.store.raft.events import SnapshotFailed

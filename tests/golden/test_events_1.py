@@ -3,12 +3,7 @@ written. A difference here is a new format or a bug."""
 
 from __future__ import annotations
 
-from muster.health.events.records import (
-    encode_as_record,
-    encode_header,
-    event_of,
-    read_event_file,
-)
+from muster.health.events.records import encode_as_record, encode_header, event_of, read_event_file
 from muster_protocol.health.events import Draft, Event
 
 HEADER = bytes.fromhex("a650150f0000000381c4d5779201035a")

@@ -9,12 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from muster.base.config.paths import (
-    CREDENTIAL_NAME,
-    CREDENTIAL_NONE,
-    SYSTEM_CONFIG,
-    SYSTEM_SECRET,
-)
+from muster.base.config.paths import CREDENTIAL_NAME, CREDENTIAL_NONE, SYSTEM_CONFIG, SYSTEM_SECRET
 from muster.node import daemon
 
 ROOT = Path(__file__).parents[2]

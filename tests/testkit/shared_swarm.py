@@ -30,12 +30,7 @@ from muster_protocol.shared.entries import (
 )
 from muster_protocol.shared.values import Writer, has_conflicts
 from muster_protocol.types import NodeId
-from muster_simulator.checkers.shared_rules import (
-    CHECKER,
-    SharedWrites,
-    Write,
-    same_data,
-)
+from muster_simulator.checkers.shared_rules import CHECKER, SharedWrites, Write, same_data
 from muster_simulator.checkers.violated import Violated
 
 STEPS: Final = {

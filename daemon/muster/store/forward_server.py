@@ -12,11 +12,7 @@ import msgspec
 import trio
 
 from muster.store.forward_stream import Outbox
-from muster.store.proposals import (
-    ChangeOutcome,
-    PendingChange,
-    ResultOrError,
-)
+from muster.store.proposals import ChangeOutcome, PendingChange, ResultOrError
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.errors import OutcomeUnknown, Refused, RemoteError, UsageError
 from muster_protocol.store import commands

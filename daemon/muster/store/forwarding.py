@@ -23,12 +23,7 @@ import trio
 
 from muster.runtime.timer import DeadlineTimer
 from muster.store.forward_stream import ForwardCall, ForwardChannel
-from muster.store.proposals import (
-    OnAttemptDone,
-    PendingChange,
-    ResultOrError,
-    attempt,
-)
+from muster.store.proposals import OnAttemptDone, PendingChange, ResultOrError, attempt
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.base.wire.hello import Purpose
 from muster_protocol.base.wire.raft import SeatRequest

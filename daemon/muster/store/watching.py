@@ -17,14 +17,7 @@ from muster.base.net.peers import CONNECTION_ERRORS, end_with
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.base.wire.hello import Purpose
 from muster_protocol.errors import Refused
-from muster_protocol.store.history import (
-    PAGES,
-    WATCHES,
-    Compacted,
-    Forgotten,
-    Page,
-    WatchKeys,
-)
+from muster_protocol.store.history import PAGES, WATCHES, Compacted, Forgotten, Page, WatchKeys
 
 if TYPE_CHECKING:
     from muster.base.net.peers import PeerConnection

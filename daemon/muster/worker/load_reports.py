@@ -13,15 +13,8 @@ from muster.base.process_tree import Source
 from muster.base.world import Clock
 from muster.worker.groups.group import Group
 from muster.worker.host.usage import Meter, totals
-from muster.worker.instances import (
-    OrderedInstance,
-    RunningInstance,
-)
-from muster_protocol.programs.exchange import (
-    IDLE_RENEW_INTERVAL_S,
-    HostLoad,
-    Measured,
-)
+from muster.worker.instances import OrderedInstance, RunningInstance
+from muster_protocol.programs.exchange import IDLE_RENEW_INTERVAL_S, HostLoad, Measured
 
 
 async def report_usage(

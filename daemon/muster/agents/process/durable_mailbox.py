@@ -44,29 +44,14 @@ from muster.agents.process.event_runner import ActionEnded, EventRunner
 from muster.agents.process.event_traces import with_tracebacks
 from muster.agents.process.in_flight import InFlightActions
 from muster.agents.process.large_values import LargeValues
-from muster.agents.process.open_calls import (
-    CALLS_MAX,
-    OVERLOADED,
-    Called,
-    OpenCalls,
-    SendAnswer,
-)
+from muster.agents.process.open_calls import CALLS_MAX, OVERLOADED, Called, OpenCalls, SendAnswer
 from muster.agents.process.plans import Plans
 from muster.agents.process.schedules import Schedules
 from muster.agents.process.slot_queue import QueueCheck, SlotQueue
 from muster.agents.process.transactions import Transactions
 from muster.agents.process.turn_lock import TurnLock
 from muster.runtime.agent import Agent
-from muster.runtime.directives import (
-    Asked,
-    Caused,
-    Fail,
-    Forget,
-    Invoke,
-    Reply,
-    RunAction,
-    Started,
-)
+from muster.runtime.directives import Asked, Caused, Fail, Forget, Invoke, Reply, RunAction, Started
 from muster.runtime.mailbox import TIMERS_MAX, TimerHeap
 from muster.runtime.tracing import as_cause
 from muster_protocol.agents.entries import ENTRIES_BYTES_MAX, ENTRIES_MAX, SaveBegins

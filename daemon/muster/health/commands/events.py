@@ -5,13 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from muster.control.cli.context import Command, Context, Exit
-from muster.control.cli.parser import (
-    COUNT_MAX,
-    Misused,
-    Parser,
-    count,
-    suggestion,
-)
+from muster.control.cli.parser import COUNT_MAX, Misused, Parser, count, suggestion
 from muster.control.cli.render import Block, Styled, local_time
 from muster.health.commands.moments import moment
 from muster_protocol.errors import UsageError

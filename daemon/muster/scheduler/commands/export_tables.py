@@ -23,12 +23,7 @@ from muster_protocol.programs import declare, images, releases
 from muster_protocol.programs.dependencies import with_digests
 from muster_protocol.programs.options import TABLE_OPTIONS, option_of
 from muster_protocol.programs.ports import published
-from muster_protocol.programs.records import (
-    ConfigFile,
-    Dependencies,
-    Program,
-    Task,
-)
+from muster_protocol.programs.records import ConfigFile, Dependencies, Program, Task
 from muster_protocol.programs.routes import with_host_ports
 from muster_protocol.programs.schedule import delay_of
 

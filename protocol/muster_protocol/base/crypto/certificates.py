@@ -29,13 +29,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from muster_protocol.base.crypto.keyring import (
-    AUTHORITY_KEY,
-    AUTHORITY_SERIAL,
-    Key,
-    KeyId,
-    derive,
-)
+from muster_protocol.base.crypto.keyring import AUTHORITY_KEY, AUTHORITY_SERIAL, Key, KeyId, derive
 from muster_protocol.errors import RemoteError
 from muster_protocol.types import NodeId
 

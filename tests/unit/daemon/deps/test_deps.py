@@ -23,12 +23,7 @@ from packaging.specifiers import SpecifierSet
 from muster.agents.process.loading import CannotLoad, load
 from muster.base.uv import OWN_PYTHON, PackageSources, run_uv, sources_of_pip
 from muster.deps.bundle import is_script
-from muster.deps.requirements import (
-    Requirements,
-    of_script,
-    python_version,
-    releases_of,
-)
+from muster.deps.requirements import Requirements, of_script, python_version, releases_of
 from muster.scheduler.commands.declaring import declared, from_table
 from muster_protocol.errors import UsageError
 from muster_protocol.programs.dependencies import MINIMUM_VERSIONS

@@ -17,14 +17,7 @@ from muster_protocol.programs.declare import (
     started,
     with_choice,
 )
-from muster_protocol.programs.records import (
-    AgentCode,
-    Container,
-    DataRules,
-    Health,
-    Program,
-    Task,
-)
+from muster_protocol.programs.records import AgentCode, Container, DataRules, Health, Program, Task
 
 SERVE = Task(command=("python3", "-m", "http.server"))
 AGENT = Task(agent=AgentCode(module="counter"))

@@ -9,13 +9,7 @@ from muster_protocol.programs.exchange import (
     Phase,
     WorkerRenewal,
 )
-from muster_protocol.programs.records import (
-    AgentCode,
-    Allocation,
-    Program,
-    StoredRecord,
-    Task,
-)
+from muster_protocol.programs.records import AgentCode, Allocation, Program, StoredRecord, Task
 from muster_protocol.scheduler.capacity import Memory, MemoryHistory
 from muster_protocol.scheduler.worker_sessions import ReportedWorker
 from muster_protocol.types import NodeId

@@ -13,14 +13,7 @@ from hypothesis import strategies as st
 from muster_protocol.effects import Emit
 from muster_protocol.errors import RemoteError, UsageError
 from muster_protocol.limits import DEPTH_MAX, SIGNAL_BYTES_MAX
-from muster_protocol.signals.signal import (
-    Signal,
-    build,
-    check_type,
-    decode,
-    encode,
-    make_id,
-)
+from muster_protocol.signals.signal import Signal, build, check_type, decode, encode, make_id
 from muster_protocol.types import Priority, Scope
 
 

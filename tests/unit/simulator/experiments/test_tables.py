@@ -6,12 +6,7 @@ import pytest
 
 from muster_simulator.commands.experiment import NAMES, experiment_named
 from muster_simulator.experiments import lifeguard, rapid, starved
-from muster_simulator.experiments.experiment import (
-    Options,
-    measure_all,
-    quantile,
-    wilson,
-)
+from muster_simulator.experiments.experiment import Options, measure_all, quantile, wilson
 from muster_simulator.experiments.members import SicknessOutcome, SicknessSetup
 
 

@@ -9,12 +9,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from muster.base.flight.flight_records import (
-    checksum,
-    encode_event,
-    encode_lost,
-    read_flight_file,
-)
+from muster.base.flight.flight_records import checksum, encode_event, encode_lost, read_flight_file
 from muster.base.flight.inits import PeersInit, RelayInit, SwimInit, WatchInit
 from muster.base.world import rng_state
 from muster_protocol.base.wire.membership import Ping

@@ -14,13 +14,7 @@ from muster.base.net.peers import DIAL_TIMEOUT_S, HELLO_TIMEOUT_S, PeerConnectio
 from muster.base.world import SeededEntropy, TrioClock
 from muster_protocol.base.crypto.keyring import Keyring
 from muster_protocol.base.wire.framing import encode
-from muster_protocol.base.wire.hello import (
-    Hello,
-    HelloRefused,
-    Purpose,
-    decode_hello,
-    encode_hello,
-)
+from muster_protocol.base.wire.hello import Hello, HelloRefused, Purpose, decode_hello, encode_hello
 from muster_protocol.errors import LocalError, RemoteError
 from muster_protocol.limits import HELLO_FRAME_BYTES_MAX
 from muster_protocol.types import Address, ClusterId

@@ -13,12 +13,7 @@ import trio
 
 from muster.base.net.frames import FrameStream
 from muster.base.net.network import RealNetwork
-from muster.base.net.tls import (
-    TlsSecurity,
-    TlsStream,
-    make_context,
-    shown_certificate,
-)
+from muster.base.net.tls import TlsSecurity, TlsStream, make_context, shown_certificate
 from muster.base.world import TrioClock
 from muster_protocol.base.crypto.certificates import authority_pem, issue_leaf, unverified_identity
 from muster_protocol.base.crypto.keyring import Keyring

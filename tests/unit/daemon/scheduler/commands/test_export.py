@@ -21,12 +21,7 @@ from muster_protocol.control.declarations import DeclarationItem
 from muster_protocol.errors import UsageError
 from muster_protocol.programs import images, pools
 from muster_protocol.programs.options import TABLE_OPTIONS
-from muster_protocol.programs.records import (
-    DECODERS,
-    PROGRAMS,
-    Dependencies,
-    record_bytes,
-)
+from muster_protocol.programs.records import DECODERS, PROGRAMS, Dependencies, record_bytes
 from testkit.commandline import muster
 from testkit.fake_daemon import Stream
 from testkit.program_cluster import ME, ProgramsDaemon
