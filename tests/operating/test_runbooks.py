@@ -42,7 +42,7 @@ def hosts(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Site]:
 
 
 def founding_steps() -> list[Step]:
-    """What makes the cluster that other pages begin with. The rest of that page needs workers
+    """These steps create the cluster for the other pages. The rest of that page needs workers
     under systemd, so tests/acceptance/tutorial.py follows it."""
     text = FIRST.read_text()
     until = text.index("\n## 4. ")

@@ -410,7 +410,7 @@ async def test_an_unmigrated_voter_holds_the_limit_unless_that_would_stop_the_sc
 
 
 async def test_a_stale_read_without_a_quorum_does_not_copy_all_pages(autojump_clock, monkeypatch):
-    monkeypatch.setattr("muster.store.replica.PAGING", TINY)
+    monkeypatch.setattr("muster.store.replica.UNCOMMITTED_OPEN_BYTES", TINY.open_bytes)
     monkeypatch.setattr("muster.store.replica.UNCOMMITTED_BYTES_MAX", 5_000)
     async with chat_cluster() as (chat, leader, slow, other):
         slow.host.durations_s[PAGE_LOADS] = 30.0
@@ -423,7 +423,7 @@ async def test_a_stale_read_without_a_quorum_does_not_copy_all_pages(autojump_cl
 
 
 async def test_a_stale_read_shares_the_data_of_an_unmigrated_store(autojump_clock, monkeypatch):
-    monkeypatch.setattr("muster.store.replica.PAGING", TINY)
+    monkeypatch.setattr("muster.store.replica.UNCOMMITTED_OPEN_BYTES", TINY.open_bytes)
     async with chat_cluster(1, cluster__auto_upgrade=False) as (chat, only):
         await chat.cluster.power_off(only)
         assert not read_voter(only.host.disk.mount()).registry.paged.cache.unwritten

@@ -59,7 +59,6 @@ from muster.base.files import Files
 from muster.store.disk.journal import Segment
 from muster.store.disk.recovery import write_image
 from muster.store.disk.superblock import SNAPSHOT_BYTES_MAX, SnapshotStore
-from muster.store.paging.policy import PAGING
 from muster.store.raft.core import RaftCore
 from muster.store.raft.recording import LogTrimmed
 from muster_protocol.base.wire.framing import Decoder, encode
@@ -98,6 +97,9 @@ FRAME_TIMEOUT_S: Final = 10.0
 UNCOMMITTED_BYTES_MAX: Final = 256 * 1024 * 1024
 """The changed pages of an `UncommittedView`. The log of a voter that had a backlog can touch all
 pages of the store."""
+
+UNCOMMITTED_OPEN_BYTES: Final = 16 * 1024 * 1024
+"""Beyond this, its pages are sealed, which halves their memory."""
 
 _HERE: Final = b"\xc3"
 """The leader's first frame: the data follows."""
@@ -291,7 +293,7 @@ def with_log(
     writes none: uncommitted entries must not reach the database. Errors: ReleaseTooOld,
     StorageError; Refused if the changed pages exceed `bytes_max`."""
     if any(registry.paged.names):  # or all are in memory, and sealing would copy them
-        registry.paged.open_bytes_max = PAGING.open_bytes
+        registry.paged.open_bytes_max = UNCOMMITTED_OPEN_BYTES
     replica = Replica(
         registry=registry,
         applied_index=applied_index,

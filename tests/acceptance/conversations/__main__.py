@@ -208,7 +208,7 @@ class Trial:
         with site.ledger.load(site.nodes, CALLERS) as tally:
             site.wait(lambda: tally.turns >= FEW, "no turns")
             turns, woken = tally.turns, tally.woken
-            time.sleep(self.args.seconds)
+            time.sleep(self.args.seconds)  # the load is measured for this long
             turns, woken = tally.turns - turns, tally.woken - woken
         site.ledger.idle_s = IDLE_TIMEOUT_S
         if tally.errors:
@@ -226,9 +226,9 @@ class Trial:
     def memory(self) -> None:
         nodes = self.large.nodes
         with self.watched("heavy saves"), self.loaded("heavy saves", nodes, 4 * CALLERS):
-            time.sleep(6 * self.args.seconds)
+            time.sleep(6 * self.args.seconds)  # the load is measured for this long
         with self.watched("steady", STEADY_MIB_MAX), self.loaded("steady", nodes, 4, 20):
-            time.sleep(self.args.seconds)
+            time.sleep(self.args.seconds)  # the load is measured for this long
 
     def restart(self) -> None:
         def after_turns(site: Site) -> float:

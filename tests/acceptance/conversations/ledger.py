@@ -33,7 +33,7 @@ AT_ONCE_S: Final = 0.05
 
 
 class Tally(msgspec.Struct):
-    """What a load has done so far. `woken`: the turns that found their agent asleep."""
+    """Counts the turns of a load. `woken`: the turns that found their agent asleep."""
 
     turns: int = 0
     woken: int = 0

@@ -60,7 +60,7 @@ def check_boot(*, has_worker: bool) -> Finding:
 def _is_enabled(unit: str) -> bool:
     """The exit code would also accept `enabled-runtime`, which a reboot forgets."""
     argv = ["systemctl", "is-enabled", unit]
-    done = subprocess.run(argv, capture_output=True, timeout=SYSTEMCTL_TIMEOUT_S, check=False)  # noqa: S603
+    done = subprocess.run(argv, capture_output=True, timeout=SYSTEMCTL_TIMEOUT_S, check=False)  # noqa: S603 (no shell)
     return done.stdout.strip() == b"enabled"
 
 

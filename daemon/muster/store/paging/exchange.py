@@ -46,7 +46,7 @@ ROUNDS_MAX: Final = 2
 
 class _Transfer(msgspec.Struct):
     index: int
-    """Of the snapshot."""
+    """The snapshot covers the log up to this index."""
     lost_rounds: int
     """How many snapshots before this one were overtaken by the log."""
     active_at: float
