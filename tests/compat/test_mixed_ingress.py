@@ -7,6 +7,8 @@ import pytest
 from compat.conftest import release
 from muster.entry_points import WORKER
 from muster.node.commands.local_cluster import launch, wait_for
+from muster_protocol.store.versions import NEWEST
+from testkit.daemons import answer_of
 from testkit.releases import environment
 from testkit.rolling import is_back
 from testkit.routed_sites import TIMEOUT_S, Sites
@@ -34,6 +36,7 @@ def test_an_old_ingress_serves_no_restricted_name_and_converts(make_cluster, tmp
     assert node.stop() == 0
     node.start()
     wait_for(lambda: is_back(node), TIMEOUT_S, "the daemon is not back")
+    wait_for(lambda: answer_of(node, "upgrade").version == NEWEST, TIMEOUT_S, "the version stays")
     sites.until_route("shop.test", lambda row: not row.problem)
 
     options = "--route", "open.test:18000", "--allow-from", "shop.test/admin=192.0.2.0/24"

@@ -25,7 +25,7 @@ from muster_protocol.store.raft.events import Role
 from muster_protocol.store.registry import Registry
 from muster_protocol.store.versions import NEWEST
 from testkit.control import ME, ask, store_requests_of
-from testkit.node_cluster import registry_of
+from testkit.node_cluster import node_cluster, registry_of
 from testkit.paged_cluster import AGENTS, TINY, chat_cluster, database_of, use_tiny_pages, voter_of
 
 pytestmark = pytest.mark.slow
@@ -261,6 +261,22 @@ async def test_a_survivor_reads_its_whole_log_and_recovers_the_cluster(autojump_
         assert f"aside-{new.generation}.{old}" in files.names()
         await chat.cluster.start(survivor)
         await chat.check_all_replicas()
+
+
+async def test_a_request_right_after_an_upgrade_waits_for_the_new_version(
+    autojump_clock, monkeypatch
+):
+    monkeypatch.setattr("muster_protocol.store.versions.NEWEST", NEWEST - 1)
+    async with node_cluster(1) as cluster:
+        await cluster.start()
+        only = await cluster.founded()
+        await cluster.until(lambda: registry_of(only).version == NEWEST - 1)
+        await cluster.crash(only)
+        monkeypatch.setattr("muster_protocol.store.versions.NEWEST", NEWEST)
+        await cluster.start(only)
+        await cluster.until(lambda: voter_of(only))
+        await ask(only, "store.limit", limit_bytes=4096 * MIB)
+        assert registry_of(only).store_bytes_max == 4096 * MIB
 
 
 async def test_the_files_stay_as_they_were_until_the_version_rises_and_there_is_space(

@@ -34,11 +34,15 @@ if TYPE_CHECKING:
 
 
 CHECK_INTERVAL_S: Final = 2.0
-"""How often the leader checks whether it can raise the version. Nobody waits for it."""
+"""How often the leader checks whether it can raise the version."""
 
 STARTUP_DELAY_S: Final = 10.0
 """A voter that has started waits this long before it raises the version. By then it has compared
 its member table with another node's, and so it also knows the members without a seat."""
+
+RAISED_WITHIN_S: Final = STARTUP_DELAY_S + CHECK_INTERVAL_S + 1.5
+"""A leader that has just started raises the version within this time, including the commit.
+Requests wait for that, so it must stay below the clients' timeout of 15 s."""
 
 FOUNDING_ENTRIES: Final = 1
 """The length of a new cluster's log. A new cluster raises the version without waiting for

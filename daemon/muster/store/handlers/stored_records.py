@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
+from muster.store.cluster_version import RAISED_WITHIN_S
 from muster_protocol.base import features
 from muster_protocol.errors import (
     OutcomeForgotten,
@@ -143,9 +144,9 @@ async def until_cluster_version(node: StoreAccess, feature: features.Feature) ->
     Just after a start, this node may not know the cluster version. So it refuses only if there is
     an older release, which could not even read the request. All else is up to the leader.
 
-    Errors: Refused if there is an older release, or after `REQUEST_TIMEOUT_S`.
+    Errors: Refused if there is an older release, or after `RAISED_WITHIN_S`.
     """
-    deadline = node.clock.now() + REQUEST_TIMEOUT_S
+    deadline = node.clock.now() + RAISED_WITHIN_S
     while not feature.in_cluster(current := node.cluster_version()):
         speakers = node.speakers(consistency_of(node).configuration)
         seen = [speaker for speaker in speakers if speaker.newest is not None]
