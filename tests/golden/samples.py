@@ -61,7 +61,7 @@ SIGNAL: Final = Signal(
 
 # The name has the hash of the bytes, and so it pins those, too.
 PAGE_NAME, _ = pages.seal(
-    [commands.KeyValue("\0states/a", b"v", 3, 2, 1, 1.5)], hash_sum=5, size=74
+    [commands.KeyValue("\0states/a", b"v", 3, 2, 1, 1.5)], hash_sum=5, size=74, has_plans=False
 )
 
 SAMPLES: Final[Mapping[str, tuple[Any, ...]]] = {

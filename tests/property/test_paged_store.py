@@ -10,6 +10,7 @@ from muster_protocol.programs.records import BEFORE, ENTRIES, STATES, entries_of
 from muster_protocol.store import commands as c
 from muster_protocol.store.pages import NotLoaded, has_its_sum
 from muster_protocol.store.registry import Registry
+from muster_protocol.store.usage import entry_size
 from muster_protocol.store.versions import NEWEST
 
 AGENTS = ["queue", "chat/1/ü", *(f"chat/{shard}/{key}" for shard in (1, 10) for key in "abcde")]
@@ -155,6 +156,28 @@ def test_a_range_is_deleted_without_reading_its_inside():
     store.do(c.BulkTransaction((), state("queue"), entries_of("queue"), (("0001", "1990"),), {}))
     assert store.loads <= 3
     assert len(store.do(c.List(ENTRIES)).entries) == 10
+
+
+@pytest.mark.parametrize("jobs", range(300, 312))
+def test_a_large_purge_reads_few_pages_and_ends_at_the_same_key_in_any_page(monkeypatch, jobs):
+    store = with_entries(700)
+    [job] = store.do(c.List(ENTRIES, limit=1)).entries
+    monkeypatch.setattr(c, "PURGE_RANGE_BYTES", jobs * entry_size(job))
+    monkeypatch.setattr("muster_protocol.store.paged_table.READ_AHEAD_PAGES", 1)
+    neighbour = entries_of("queue2") + "job"
+    store.do(c.Put(neighbour, bytes(50_000)))
+    purge = c.Purge((), (BEFORE, entries_of("queue")))
+    store.loads = 0
+    assert store.do(purge).keys == jobs
+    assert store.loads <= 3
+    assert store.do(c.List(ENTRIES)).entries[0].key.endswith(f"{jobs:04}")
+    results = [store.do(purge) for _ in range(5)]
+    assert sum(result.keys for result in results) == 700 - jobs
+    assert not results[-1].more
+    assert [entry.key for entry in store.do(c.List(ENTRIES)).entries] == [neighbour]
+    recounted = Registry.restore(store.registry.capture().slices())
+    assert store.registry.fingerprint() == recounted.fingerprint()
+    assert store.registry.usage == recounted.usage
 
 
 def test_a_command_that_misses_a_page_changes_nothing():

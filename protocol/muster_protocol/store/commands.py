@@ -42,6 +42,9 @@ PURGE_KEYS_MAX: Final = 5_000
 PURGE_BYTES_MAX: Final = 4 * 1024 * 1024
 """A `Purge` also ends at this size, because it has to read what it deletes."""
 
+PURGE_RANGE_BYTES: Final = 32 * 1024 * 1024
+"""While a program has more entries than this, one `Purge` drops so much without reading it."""
+
 Key = Annotated[str, msgspec.Meta(min_length=1, max_length=KEY_BYTES_MAX)]
 Value = Annotated[bytes, msgspec.Meta(max_length=VALUE_BYTES_MAX)]
 SessionId = Annotated[str, msgspec.Meta(min_length=32, max_length=32)]

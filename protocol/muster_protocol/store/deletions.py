@@ -72,7 +72,11 @@ def _disjoint_ranges(operation: commands.BulkTransaction) -> list[tuple[str, str
 def purge(tables: Tables, prefixes: Sequence[str]) -> tuple[int, bool]:
     """Delete the first keys with these prefixes. Returns their number, and whether more are left.
     Errors: NotLoaded, before anything is deleted."""
-    by_prefix, more = first_keys(tables, prefixes)
+    if span := _large_range(tables, prefixes):
+        deleted, _ = tables.paged.measure(*span)
+        tables.delete_entries(*span)
+        return deleted, True
+    by_prefix, more = _first_keys(tables, prefixes)
     for prefix, keys in by_prefix.items():
         if is_of_one_program(prefix):
             tables.delete_entries(keys[0], keys[-1] + "\0")
@@ -81,7 +85,24 @@ def purge(tables: Tables, prefixes: Sequence[str]) -> tuple[int, bool]:
     return sum(map(len, by_prefix.values())), more
 
 
-def first_keys(tables: Tables, prefixes: Sequence[str]) -> tuple[dict[str, list[str]], bool]:
+def rehearse_purge(tables: Tables, prefixes: Sequence[str]) -> None:
+    """Read all that a purge would read. Errors: NotLoaded."""
+    if span := _large_range(tables, prefixes):
+        tables.paged.measure(*span)
+    else:
+        _first_keys(tables, prefixes)
+
+
+def _large_range(tables: Tables, prefixes: Sequence[str]) -> tuple[str, str] | None:
+    """The next range to drop, if many entries of one program come next. Errors: NotLoaded."""
+    prefix = next((each for each in prefixes if any(tables.scan(each, end_of(each)))), "")
+    if not is_of_one_program(prefix):
+        return None
+    end = tables.paged.key_after(prefix, end_of(prefix), size=commands.PURGE_RANGE_BYTES)
+    return None if end is None else (prefix, end)
+
+
+def _first_keys(tables: Tables, prefixes: Sequence[str]) -> tuple[dict[str, list[str]], bool]:
     """The keys that a purge deletes, by prefix, and whether more are left. Errors: NotLoaded."""
     by_prefix: dict[str, list[str]] = {}
     seen: set[str] = set()  # the prefixes may overlap

@@ -27,7 +27,7 @@ from muster_protocol.store.commands import KeyValue
 from muster_protocol.store.divergence import hash_of
 from muster_protocol.store.page_cache import PageCache
 from muster_protocol.store.pages import NotLoaded, PageName, ReadPages, entries_in, seal, totals_of
-from muster_protocol.store.usage import STATES, entry_size
+from muster_protocol.store.usage import STATES, entry_size, has_plans
 
 T = TypeVar("T")
 
@@ -53,6 +53,8 @@ class _OpenPage(msgspec.Struct, eq=False):
     entries: dict[str, KeyValue] = {}
     size: int = 0
     hash_sum: int = 0
+    may_have_plans: bool = False
+    """False if no hashed entry has plans. Sealing then need not decode each state."""
     unhashed: dict[str, KeyValue | None] = {}
     """The keys that have changed since they were hashed, each with the entry that the sum has."""
 
@@ -170,6 +172,21 @@ class PagedTable:
             size += sum(sizes)
         return keys, size
 
+    def key_after(self, first: str, end: str, *, size: int) -> str | None:
+        """The key that ends the longest beginning of a range with at most `size`. None if the
+        whole range is no larger. It reads the pages at both ends of that beginning."""
+        positions = self._positions(first, end)
+        for position in positions:
+            if positions[0] < position < positions[-1] and self._size(position) <= size:
+                size -= self._size(position)
+                continue
+            for entry in self._page(position).sorted_entries():
+                if first <= entry.key < end:
+                    size -= entry_size(entry)
+                    if size < 0:
+                        return entry.key
+        return None
+
     def lacks(self, keys: Iterable[str]) -> list[PageName]:
         """The pages for these keys that have to be loaded."""
         return self._cold({bisect.bisect_right(self._firsts, key) - 1: None for key in keys})
@@ -209,7 +226,7 @@ class PagedTable:
             raise NotLoaded([name])
         totals = totals_of(name)
         entries = {entry.key: entry for entry in entries_in(data)}
-        page = _OpenPage(entries, totals.size, totals.hash_sum)
+        page = _OpenPage(entries, totals.size, totals.hash_sum, totals.has_plans)
         self._open[first] = page
         self.open_bytes += page.memory_bytes
         return page
@@ -361,6 +378,7 @@ class PagedTable:
                 difference -= hash_of(old)
             if (new := page.entries.get(key)) is not None:
                 difference += hash_of(new)
+                page.may_have_plans |= has_plans(new)
         page.unhashed.clear()
         page.hash_sum += difference
         self.sum += difference
@@ -370,7 +388,9 @@ class PagedTable:
         position = bisect.bisect_left(self._firsts, first)
         if not self.names[position]:
             self._hash(page)
-            name, data = seal(page.sorted_entries(), hash_sum=page.hash_sum, size=page.size)
+            entries = page.sorted_entries()
+            plans = page.may_have_plans and any(map(has_plans, entries))
+            name, data = seal(entries, hash_sum=page.hash_sum, size=page.size, has_plans=plans)
             self.names[position] = name
             self.cache.add_sealed(name, data)
 

@@ -18,7 +18,7 @@ import msgspec
 from muster_protocol.base.wire.framing import Decoder, encode
 from muster_protocol.store.commands import KeyValue
 from muster_protocol.store.divergence import FINGERPRINT_BYTES, MODULUS, hash_of
-from muster_protocol.store.usage import ENTRIES, STATES, has_plans
+from muster_protocol.store.usage import ENTRIES, STATES
 
 PAGED: Final = ("\0apart/", "\0before/", ENTRIES, STATES)
 """Keys with these prefixes are in pages. All others are *resident*: they stay in memory."""
@@ -53,13 +53,13 @@ class Totals(NamedTuple):
     has_plans: bool
 
 
-def seal(entries: Sequence[KeyValue], *, hash_sum: int, size: int) -> tuple[PageName, bytes]:
+def seal(
+    entries: Sequence[KeyValue], *, hash_sum: int, size: int, has_plans: bool
+) -> tuple[PageName, bytes]:
     """The name and the bytes of a page with these sorted entries."""
     data = encode(entries)
     hashes = (hash_sum % MODULUS).to_bytes(FINGERPRINT_BYTES, "big")
-    has_states = bool(entries) and entries[-1].key >= STATES
-    plans = has_states and any(map(has_plans, entries))
-    return _NAME.pack(_digest(data), hashes, len(entries), size, plans), data
+    return _NAME.pack(_digest(data), hashes, len(entries), size, has_plans), data
 
 
 def totals_of(name: PageName) -> Totals:

@@ -31,7 +31,7 @@ def opened(files):
 
 def some_pages(count, size):
     entries = (KeyValue("k", bytes(size), number, 1, 1, 0.0) for number in range(count))
-    return dict(seal([entry], hash_sum=0, size=size) for entry in entries)
+    return dict(seal([entry], hash_sum=0, size=size, has_plans=False) for entry in entries)
 
 
 def test_reading_creates_no_file(files):
