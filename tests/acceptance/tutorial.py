@@ -113,7 +113,7 @@ def type_command(host: Container, step: Step, *, founder: Container) -> None:
         if int(code) == step.exit_code and matches(shown, PROGRESS.sub("", output)):
             return
         expect(time.monotonic() < deadline, f"{command} ended with {int(code)}: {output}")
-        time.sleep(1.0)
+        time.sleep(1.0)  # before the command is repeated
 
 
 def check_doctor(host: Container) -> None:

@@ -48,6 +48,10 @@ EMPTY_MIB_MAX: Final = 200
 FEW: Final = 600
 CALLERS: Final = 64
 SAVES_PER_S: Final = 200
+IN_A_ROW: Final = 10
+"""During a replacement, each conversation goes on for so many turns. Two cores cannot wake 200
+agents a second beside three voters and a catch-up."""
+
 LEDGER: Final = "ledger.json"
 
 
@@ -158,10 +162,16 @@ class Trial:
 
     @contextlib.contextmanager
     def loaded(
-        self, name: str, nodes: Sequence[LocalNode], callers: int, per_s: float = math.inf
+        self,
+        name: str,
+        nodes: Sequence[LocalNode],
+        callers: int,
+        per_s: float = math.inf,
+        *,
+        in_a_row: int = 1,
     ) -> Iterator[Tally]:
         began = time.monotonic()
-        with self.large.ledger.load(nodes, callers, per_s=per_s) as tally:
+        with self.large.ledger.load(nodes, callers, per_s=per_s, in_a_row=in_a_row) as tally:
             yield tally
         least = 0.9 * per_s if math.isfinite(per_s) else 0
         self.report(f"{name}, turns/s", tally.turns / (time.monotonic() - began), least=least)
@@ -258,7 +268,9 @@ class Trial:
             for name in (state_of(node), node.directory / "worker"):
                 shutil.rmtree(name)
             site.call_each_shard(leader)
-            with self.loaded("replacement", site.others(node), CALLERS, SAVES_PER_S):
+            with self.loaded(
+                "replacement", site.others(node), CALLERS, SAVES_PER_S, in_a_row=IN_A_ROW
+            ):
                 site.boot(node)
                 site.await_voters(BULK_TIMEOUT_S)
                 site.await_voters()  # also with what was saved meanwhile

@@ -120,28 +120,37 @@ class Ledger:
 
     @contextlib.contextmanager
     def load(
-        self, nodes: Sequence[LocalNode], callers: int, *, per_s: float = math.inf
+        self,
+        nodes: Sequence[LocalNode],
+        callers: int,
+        *,
+        per_s: float = math.inf,
+        in_a_row: int = 1,
     ) -> Iterator[Tally]:
-        """During the block, call all agents in a random order, again and again."""
+        """During the block, call all agents in a random order, again and again. Each gets
+        `in_a_row` turns from its caller."""
         tally = Tally()
         has_ended = threading.Event()
 
+        async def count_turn(client: muster.AsyncClient, key: str) -> None:
+            began = time.monotonic()
+            try:
+                was_asleep = await self._turn(client, key)
+                tally.woken += was_asleep
+                tally.turns += 1
+            except MusterError as error:
+                tally.errors.append(str(error))
+                await asyncio.sleep(RETRY_INTERVAL_S)
+            tally.slowest_s = max(tally.slowest_s, time.monotonic() - began)
+
         async def caller(client: muster.AsyncClient, due: float) -> None:
             while not has_ended.is_set():
-                await asyncio.sleep(due - time.monotonic())
-                due += callers / per_s
                 key = self._waiting.popleft()
-                began = time.monotonic()
-                try:
-                    was_asleep = await self._turn(client, key)
-                    tally.woken += was_asleep
-                    tally.turns += 1
-                except MusterError as error:
-                    tally.errors.append(str(error))
-                    await asyncio.sleep(RETRY_INTERVAL_S)
-                finally:
-                    tally.slowest_s = max(tally.slowest_s, time.monotonic() - began)
-                    self._waiting.append(key)
+                for _ in range(in_a_row):
+                    await asyncio.sleep(due - time.monotonic())
+                    due += callers / per_s
+                    await count_turn(client, key)
+                self._waiting.append(key)
 
         async def run() -> None:
             async with contextlib.AsyncExitStack() as stack:

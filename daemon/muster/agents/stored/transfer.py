@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Iterator, Sequence
 from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
@@ -29,6 +29,7 @@ from muster_protocol.errors import Refused
 from muster_protocol.programs.agent_names import called_name, key_of, shard_of
 from muster_protocol.programs.records import STATES, entries_of
 from muster_protocol.store.commands import (
+    AgentSummary,
     BulkTransaction,
     Condition,
     Done,
@@ -47,6 +48,9 @@ if TYPE_CHECKING:
 READS_MAX: Final = 20
 """How often an export reads an agent that changes meanwhile."""
 
+GROUP_BYTES: Final = 1024 * 1024
+"""An export reads about so much at once. These reads share their round trips to the quorum."""
+
 STOPPED_WITHIN_S: Final = 25.0
 """A host that has died holds its shards for 12 s."""
 
@@ -59,14 +63,30 @@ async def export(store: AgentStore, name: str) -> AsyncGenerator[AgentPiece]:
     await store.keyed_class(name)
     after = ""
     while True:
-        page = await store.summaries(Summarize(f"{name}/", after, has_sizes=False))
-        for summary in page.agents:
-            for piece in await _read_agent(store, summary.agent):
-                yield piece
+        page = await store.summaries(Summarize(f"{name}/", after))
+        for group in _groups(page.agents):
+            for pieces in await concurrently(functools.partial(_read_agent, store), group):
+                for piece in pieces:
+                    yield piece
         if not page.more:
             break
         after = page.agents[-1].agent
     await store.keyed_class(name)  # a removal has cut the export short
+
+
+def _groups(summaries: Sequence[AgentSummary]) -> Iterator[list[str]]:
+    """The names of the agents that are read together."""
+    group: list[str] = []
+    size = 0
+    for summary in summaries:
+        group.append(summary.agent)
+        size += summary.stored_bytes
+        if size >= GROUP_BYTES:
+            yield group
+            group = []
+            size = 0
+    if group:
+        yield group
 
 
 async def _read_agent(store: AgentStore, agent: str) -> list[AgentPiece]:
