@@ -28,8 +28,9 @@ class StateStore(Protocol):
     def applied(self) -> Registry | None:
         """This node's replica; None if it has none."""
 
-    async def read_applied(self, work: Callable[[Registry], bool], /) -> bool:
-        """Run `work` on this node's replica, once its pages are loaded. Errors: Refused."""
+    async def read_applied(self, work: Callable[[Registry], bool], /, *, revision: int) -> bool:
+        """Run `work` on this node's replica, once its pages are loaded. It waits a moment for
+        `revision`, which `work` must check. Errors: Refused."""
 
     def revision(self) -> int:
         """The newest revision that this node knows."""

@@ -266,23 +266,25 @@ class AgentProcessLink:
             self._attach(message)
         store = self._node.store()
         replica = store.applied if store is not None else None
+        newest = self._save_revisions.get(message.epoch, 0)  # later saves are of other agents
         try:
-            if replica is not None and self._send_from(message, replica):
+            if replica is not None and self._send_from(message, newest, replica):
                 return
         except NotLoaded:
-            self._nursery.start_soon(self._send_from_disk, message)
+            self._nursery.start_soon(self._send_from_disk, message, newest)
         else:
             self._nursery.start_soon(self._send_state, message)
 
-    def _send_from(self, message: link.OpenAgent, replica: Registry) -> bool:
-        """Send a small agent from this node's replica, if that has all that the shard has saved.
+    def _send_from(self, message: link.OpenAgent, newest: int, replica: Registry) -> bool:
+        """Send a small agent from this node's replica, if that has the revision `newest`.
         Errors: NotLoaded."""
-        newest = self._save_revisions.get(message.epoch)
-        if newest is None or replica.revision < newest or self._sender.is_full:
+        if message.epoch not in self._save_revisions or self._sender.is_full:
             return False
         prefix = entries_of(message.agent)
         if names := replica.paged.lacks((STATES + message.agent, prefix, end_of(prefix))):
             raise NotLoaded(names)  # so that one query loads all of them
+        if replica.revision < newest:
+            return False
         entries = replica.read(List(prefix))
         result = replica.read(Get(STATES + message.agent))
         assert isinstance(entries, Done), "a listing always succeeds"
@@ -293,11 +295,11 @@ class AgentProcessLink:
         self._send_opened(message, getattr(result, "entry", None))
         return True
 
-    async def _send_from_disk(self, message: link.OpenAgent) -> None:
+    async def _send_from_disk(self, message: link.OpenAgent, newest: int) -> None:
         """If this node's disk is slow or damaged, the leader sends the agent."""
-        send = functools.partial(self._send_from, message)
+        send = functools.partial(self._send_from, message, newest)
         with self._clock.move_on_after(LOCAL_LOAD_TIMEOUT_S), contextlib.suppress(Refused):
-            if await self._store.current().read_applied(send):
+            if await self._store.current().read_applied(send, revision=newest):
                 return
         await self._send_state(message)
 

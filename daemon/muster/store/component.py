@@ -62,6 +62,9 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
+LAG_WAIT_S: Final = 0.1
+"""A follower that loads pages usually lags by less. Waiting for it spares the leader a read."""
+
 HANDOVER_GRACE_S: Final = 2.0
 """How long a request to change the electorate waits when this side may not act any more. The
 request itself may be the reason: another node may be taking over leadership or a seat just now."""
@@ -418,11 +421,12 @@ class ConsistencyManager(Agent):
         voter = self._seat.voter
         return None if voter is None or voter.replica.is_unloaded else voter.replica.registry
 
-    async def read_applied(self, work: Callable[[Registry], T]) -> T:
-        """Run `work` on `applied`, once the pages that it reads are loaded. The caller needs a
-        deadline. Errors: Refused("down")."""
+    async def read_applied(self, work: Callable[[Registry], T], *, revision: int) -> T:
+        """Run `work` on `applied`, once the pages that it reads are loaded. It waits a moment for
+        `revision`, which `work` must check. The caller needs a deadline. Errors: Refused."""
         if (voter := self.voter) is None:
             raise Refused("down", DOWN)
+        await voter.has_revision(revision, timeout_s=LAG_WAIT_S)
         return await voter.pager.loader.read(work)
 
     def revision(self) -> int:

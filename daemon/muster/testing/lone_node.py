@@ -42,7 +42,8 @@ class MemoryStore:
         """The host has died, and its last messages do not arrive."""
         self._die = die
 
-    async def read_applied(self, work: Callable[[Registry], bool]) -> bool:
+    async def read_applied(self, work: Callable[[Registry], bool], *, revision: int) -> bool:
+        assert self.applied.revision >= revision, "the only replica never lags"
         return work(self.applied)
 
     def revision(self) -> int:

@@ -112,7 +112,9 @@ def as_node(cluster: Cluster) -> Any:
 
 
 def link_of(node: Any, writer: Any, submit: Any, sender: Any, nursery: Any) -> AgentProcessLink:
-    store: Any = SimpleNamespace(submit=submit, has_version=StoreClient(node).has_version)
+    store: Any = SimpleNamespace(
+        submit=submit, current=node.store, has_version=StoreClient(node).has_version
+    )
     no_calls: Any = None
     services = ProcessServices(store, writer, no_calls, here={}, recent={})
     return AgentProcessLink(node, services, sender, nursery)
@@ -156,6 +158,48 @@ async def test_a_shard_reads_the_replica_of_its_host_once_that_has_all_its_saves
         saved[-1](StateSaved(ANNA, SHARD_EPOCH, 0, 0))
         assert await read() == (b"by somebody else", 4)
         nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("catches_up", [True, False])
+async def test_an_agent_on_the_disk_needs_only_the_saves_before_it_woke(autojump_clock, catches_up):
+    cluster, shown, saved = Cluster(), [], []
+
+    def save(state):
+        process.receive((state,))
+        saved[-1](StateSaved(state.agent, SHARD_EPOCH, 0, cluster.put(b"new")))
+
+    async def read_applied(work, *, revision):
+        assert revision == cluster.all.revision
+        cluster.applied.paged.cache.admit(on_disk)
+        if catches_up:
+            cluster.catch_up()
+        save(SaveState("cart/17/ben", SHARD_EPOCH, 0, b"new"))
+        return work(cluster.applied)
+
+    async def send(frame):
+        shown.extend(each.value for each in FRAMES.decode(frame) if isinstance(each, AgentOpened))
+
+    cluster.read_applied = read_applied
+    cluster.applied.paged.open_bytes_max = 0
+    cluster.put(b"old")
+    cluster.catch_up()
+    on_disk = cluster.applied.paged.cache.next_to_write(2**20)
+    cluster.applied.paged.cache.written(on_disk)
+    cluster.applied.paged.cache.trim(0)
+    async with trio.open_nursery() as nursery:
+        sender = FrameBatcher(send)
+        nursery.start_soon(sender.run)
+        writer = SimpleNamespace(
+            write=lambda writes, on_saved, *_: saved.append(functools.partial(on_saved, *writes))
+        )
+        process = link_of(as_node(cluster), writer, cluster.submit, sender, nursery)
+        for _ in range(2):
+            process.receive((OpenAgent(ANNA, SHARD_EPOCH),))
+            await trio.sleep(0.5)
+            save(SaveState(ANNA, SHARD_EPOCH, 0, b"new"))
+        nursery.cancel_scope.cancel()
+    assert shown == [b"old", b"new"]
+    assert cluster.asked == (1 if catches_up else 2)
 
 
 async def test_entries_come_with_the_state_to_which_they_belong() -> None:
