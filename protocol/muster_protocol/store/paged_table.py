@@ -189,6 +189,8 @@ class PagedTable:
 
     def lacks(self, keys: Iterable[str]) -> list[PageName]:
         """The pages for these keys that have to be loaded."""
+        if len(self._open) == len(self._firsts):
+            return []
         return self._cold({bisect.bisect_right(self._firsts, key) - 1: None for key in keys})
 
     def loading(self, work: Callable[[], T]) -> T:
@@ -242,8 +244,8 @@ class PagedTable:
         page.unhashed.setdefault(entry.key, old)
         if old is None:
             self._resize(position, page, 1, entry_size(entry))
-        else:
-            self._resize(position, page, 0, len(entry.value) - len(old.value))
+        elif growth := len(entry.value) - len(old.value):
+            self._resize(position, page, 0, growth)
         return old
 
     def delete(self, key: str) -> KeyValue | None:
@@ -369,6 +371,7 @@ class PagedTable:
     def hash_changes(self) -> None:
         """Bring `sum` up to date."""
         for page in list(self._unhashed):
+            page.may_have_plans = True
             self._hash(page)
 
     def _hash(self, page: _OpenPage) -> None:
@@ -378,7 +381,6 @@ class PagedTable:
                 difference -= hash_of(old)
             if (new := page.entries.get(key)) is not None:
                 difference += hash_of(new)
-                page.may_have_plans |= has_plans(new)
         page.unhashed.clear()
         page.hash_sum += difference
         self.sum += difference
@@ -387,9 +389,11 @@ class PagedTable:
     def _seal(self, first: str, page: _OpenPage) -> None:
         position = bisect.bisect_left(self._firsts, first)
         if not self.names[position]:
-            self._hash(page)
             entries = page.sorted_entries()
-            plans = page.may_have_plans and any(map(has_plans, entries))
+            changed = filter(None, map(page.entries.get, page.unhashed))
+            plans = any(map(has_plans, entries if page.may_have_plans else changed))
+            page.may_have_plans = plans
+            self._hash(page)
             name, data = seal(entries, hash_sum=page.hash_sum, size=page.size, has_plans=plans)
             self.names[position] = name
             self.cache.add_sealed(name, data)

@@ -85,7 +85,11 @@ class Usage(msgspec.Struct):
 
     def count(self, key: str, old: KeyValue | None, new: KeyValue | None) -> None:
         """Count a change of a paged key."""
-        if growth := (entry_size(new) if new else 0) - (entry_size(old) if old else 0):
+        if old and new:
+            growth = len(new.value) - len(old.value)
+        else:
+            growth = (entry_size(new) if new else 0) - (entry_size(old) if old else 0)
+        if growth:
             self.grow(key, growth)
         if key.startswith(STATES):
             old_code = _code_in(old) if old else None
