@@ -80,7 +80,9 @@ class SqlitePages:
         slot = self._bulk_reader if is_bulk else self._reader
         with slot.lock:
             if slot.connection is None and not self._path.exists():
-                return pages
+                if self._writer.connection is None:
+                    return pages
+                slot = self._writer  # it can still read a file that somebody has deleted
         with self._connected(slot) as connection:
             for some in _chunks(names):
                 query = f"SELECT name, data FROM pages WHERE name IN ({_marks(some)})"
@@ -101,6 +103,8 @@ class SqlitePages:
 
     def write(self, pages: Mapping[bytes, bytes]) -> None:
         with self._connected(self._writer) as connection, connection:
+            if not self._path.exists():  # in WAL mode, SQLite does not notice that
+                raise StorageCorrupt(f"{self._path}: was deleted while it was in use")
             for some in _chunks(list(pages.items())):
                 values = list(itertools.chain.from_iterable(some))
                 connection.execute(f"REPLACE INTO pages VALUES {_marks(some, '(?, ?)')}", values)
@@ -150,7 +154,6 @@ class SqlitePages:
         script = _FOR_THE_WRITER if is_writer else _FOR_READERS
         if is_writer and not (self._path.exists() and self._path.stat().st_size):
             self._create()
-            script = _FOR_NEW_FILES + script
         uri = f"{self._path.absolute().as_uri()}?mode=rw"
         # A cached statement keeps the pages that were bound to it. The timeout covers another
         # connection's recovery of the WAL, on a slow disk.
@@ -158,6 +161,9 @@ class SqlitePages:
             uri, uri=True, check_same_thread=False, cached_statements=0, timeout=600
         )
         try:
+            # The file's size does not tell: SQLite may first roll back an interrupted creation.
+            if is_writer and connection.execute("PRAGMA page_count").fetchall() == [(0,)]:
+                script = _FOR_NEW_FILES + script
             connection.executescript(_FOR_ALL + script)
         except BaseException:
             connection.close()

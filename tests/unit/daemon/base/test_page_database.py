@@ -2,12 +2,14 @@
 
 import contextlib
 import random
+import shutil
+import sqlite3
 import stat
 
 import pytest
 
-from muster.base.files import DiskFiles
-from muster.store.disk.page_files import PagesDamaged, read_all
+from muster.base.files import TEMPORARY, DiskFiles
+from muster.store.disk.page_files import PagesDamaged, put_in_place, read_all
 from muster_protocol.errors import StorageCorrupt, StorageError
 from muster_protocol.store.commands import KeyValue
 from muster_protocol.store.pages import seal
@@ -64,6 +66,39 @@ def test_only_the_owner_can_read_the_files(real_files):
         database.write({b"name": b"secret"})
         modes = [stat.S_IMODE(path.stat().st_mode) for path in real_files.directory.glob("db*")]
     assert modes == [0o600] * 3
+
+
+def test_space_returns_although_a_crash_has_interrupted_the_creation(real_files, tmp_path):
+    """The file has blocks, but the rollback of its first transaction leaves it empty."""
+    with contextlib.closing(sqlite3.connect(tmp_path / "db")) as interrupted:
+        interrupted.executescript(
+            "PRAGMA cache_size = 1; BEGIN; CREATE TABLE t AS SELECT zeroblob(200000);"
+        )
+        for name in ("db", "db-journal"):
+            shutil.copy(tmp_path / name, real_files.directory)
+    assert real_files.read("db")
+    pages = some_pages(50, 3_000)
+    with opened(real_files) as database:
+        database.write(pages)
+        database.delete(list(pages))
+        database.shrink(0)
+    assert len(real_files.read("db")) < 40_000
+
+
+def test_a_file_that_is_deleted_in_use_takes_no_writes_and_can_be_rebuilt(real_files):
+    pages = some_pages(3, 100)
+    with opened(real_files) as database:
+        database.write(pages)
+        real_files.remove("db")
+        with pytest.raises(StorageCorrupt, match="was deleted"):
+            database.write({b"name": b"would be lost at the next start"})
+        with contextlib.closing(real_files.database("db" + TEMPORARY)) as copy:
+            copy.write(read_all(database, "db", list(pages)))
+        with database.released():
+            put_in_place(real_files, "db")
+        database.write({b"name": b"stays"})
+    with opened(real_files) as database:
+        assert database.read(database.names()) == {**pages, b"name": b"stays"}
 
 
 @pytest.mark.slow
