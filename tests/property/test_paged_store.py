@@ -10,7 +10,7 @@ from muster_protocol.programs.records import BEFORE, ENTRIES, STATES, entries_of
 from muster_protocol.store import commands as c
 from muster_protocol.store.pages import NotLoaded, has_its_sum
 from muster_protocol.store.registry import Registry
-from muster_protocol.store.usage import entry_size
+from muster_protocol.store.usage import entry_size, has_plans
 from muster_protocol.store.versions import NEWEST
 
 AGENTS = ["queue", "chat/1/ü", *(f"chat/{shard}/{key}" for shard in (1, 10) for key in "abcde")]
@@ -194,6 +194,22 @@ def test_sparse_pages_are_merged():
     pages = len(store.registry.paged.names)
     store.do(c.BulkTransaction((), state("queue"), entries_of("queue"), ranges, {}))
     assert len(store.registry.paged.names) < pages / 2
+
+
+@pytest.mark.parametrize("open_bytes", [0, 3_000, 20_000])
+def test_no_plan_is_lost_when_pages_are_hashed_split_merged_and_sealed(open_bytes):
+    rng = random.Random(open_bytes)
+    store = OnDisk(open_bytes)
+    for _ in range(400):
+        timers = ("a timer",) * (rng.random() < 0.3)
+        saved = state(rng.choice(AGENTS), size=rng.choice((1, 1, 200)), timers=timers)
+        store.do(rng.choice((saved, saved, c.Delete(saved.key))))
+        if rng.random() < 0.3:
+            store.registry.fingerprint()
+        if rng.random() < 0.1:
+            store.restart()
+            planned = filter(has_plans, store.do(c.List(STATES)).entries)
+            assert store.do(c.ListPlans(STATES)).entries == tuple(planned)
 
 
 def test_a_shard_starts_without_reading_the_agents_that_have_no_plans():
