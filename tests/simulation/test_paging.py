@@ -9,6 +9,7 @@ import msgspec
 import pytest
 import trio
 
+from muster.agents.handlers.states import EXPORT_PATIENCE_S, StateHandlers
 from muster.agents.stored import tasks
 from muster.agents.stored.access import AgentStore
 from muster.base.world import PAGE_LOADS, PAGE_SCANS, PAGE_WRITES, SeededEntropy, TrioClock
@@ -16,15 +17,19 @@ from muster.store.disaster_recovery import read_voter, recover
 from muster.store.disk.superblock import read_superblock
 from muster.store.paging.exchange import PageServer
 from muster.store.replica import SnapshotPolicy
+from muster_protocol.agents.state import SavedState
+from muster_protocol.base.wire.framing import encode
+from muster_protocol.control.states import ClassParams
 from muster_protocol.control.store import BackupParams
 from muster_protocol.errors import Refused, UsageError
+from muster_protocol.programs import records as r
 from muster_protocol.programs.records import ENTRIES, STATES, entries_of
 from muster_protocol.store import commands as c
 from muster_protocol.store.capacity import UNMIGRATED
 from muster_protocol.store.raft.events import Role
 from muster_protocol.store.registry import Registry
 from muster_protocol.store.versions import NEWEST
-from testkit.control import ME, ask, store_requests_of
+from testkit.control import ME, ask, audit_of, store_requests_of
 from testkit.node_cluster import node_cluster, registry_of
 from testkit.paged_cluster import AGENTS, TINY, chat_cluster, database_of, use_tiny_pages, voter_of
 
@@ -443,6 +448,64 @@ async def test_a_stale_read_shares_the_data_of_an_unmigrated_store(autojump_cloc
     async with chat_cluster(1, cluster__auto_upgrade=False) as (chat, only):
         await chat.cluster.power_off(only)
         assert not read_voter(only.host.disk.mount()).registry.paged.cache.unwritten
+
+
+async def declare_chat(chat, sim):
+    task = r.Task(agent=r.AgentCode(module="chat", keyed=True))
+    await chat.do(sim, c.Put(r.PROGRAMS + "chat", encode(r.Program(task=task, is_wanted=False))))
+
+
+async def begun_export(chat, sim, monkeypatch):
+    """The rest of an export in small groups, whose reader has taken the first agent."""
+    monkeypatch.setattr("muster.agents.stored.transfer.GROUP_BYTES", 2_000)
+    monkeypatch.setattr("muster_protocol.store.tables.SIZED_AGENTS_MAX", 8)
+    await declare_chat(chat, sim)
+    for agent in AGENTS:
+        await chat.do(sim, c.Put(STATES + agent, encode(SavedState(1, "one", encode({})))))
+    handlers = StateHandlers(sim.running.ports, audit_of(sim))
+    pieces = handlers.states_export(ClassParams(name="chat"), ME)
+    await anext(pieces)
+    return pieces
+
+
+async def sizes_of(pieces):
+    return [(f"chat/1/{piece.key}", len(piece.entries)) async for piece in pieces]
+
+
+async def test_an_export_outlasts_a_deployment_and_a_long_election(autojump_clock, monkeypatch):
+    async with chat_cluster() as (chat, leader, reader, other), trio.open_nursery() as nursery:
+
+        async def return_later():
+            await trio.sleep(EXPORT_PATIENCE_S / 2)
+            await chat.cluster.start(other)
+
+        pieces = await begun_export(chat, reader, monkeypatch)
+        await declare_chat(chat, reader)
+        await chat.cluster.power_off(leader, other)
+        nursery.start_soon(return_later)
+        assert await sizes_of(pieces) == [(agent, 4) for agent in AGENTS[1:]]
+
+
+async def test_an_export_fails_at_an_agent_that_nobody_can_repair(autojump_clock, monkeypatch):
+    async with chat_cluster(1) as (chat, only):
+        pieces = await begun_export(chat, only, monkeypatch)
+        damage(only, chat, AGENTS[12])
+        with trio.fail_after(2 * EXPORT_PATIENCE_S), pytest.raises(Refused, match="damaged"):
+            await sizes_of(pieces)
+
+
+@pytest.mark.parametrize("begin", [tasks.begin_removal, tasks.begin_restart])
+async def test_an_export_fails_if_its_class_begins_anew(autojump_clock, monkeypatch, begin):
+    async with chat_cluster(1) as (chat, only):
+        pieces = await begun_export(chat, only, monkeypatch)
+        store = AgentStore(functools.partial(chat.do, only))
+        await begin(store, "chat")
+        assert await tasks.finish(store, "chat", TrioClock(), within_s=5.0)
+        if begin is tasks.begin_removal:
+            await declare_chat(chat, only)
+            await chat.save(only, AGENTS[0])
+        with pytest.raises(Refused, match="during the export"):
+            await sizes_of(pieces)
 
 
 async def inject_fault(chat, rng):

@@ -60,18 +60,22 @@ _ALL_ENTRIES: Final = (("", "\U0010ffff"),)
 
 async def export(store: AgentStore, name: str) -> AsyncGenerator[AgentPiece]:
     """The pieces of all agents of a class. Errors: Refused."""
-    await store.keyed_class(name)
-    after = ""
+    _, at_start = await store.keyed_class(name)
+    page = first_page = await store.summaries(Summarize(f"{name}/"))
     while True:
-        page = await store.summaries(Summarize(f"{name}/", after))
         for group in _groups(page.agents):
             for pieces in await concurrently(functools.partial(_read_agent, store), group):
                 for piece in pieces:
                     yield piece
         if not page.more:
             break
-        after = page.agents[-1].agent
-    await store.keyed_class(name)  # a removal has cut the export short
+        page = await store.summaries(Summarize(f"{name}/", page.agents[-1].agent))
+    _, at_end = await store.keyed_class(name)
+    if at_end != at_start and first_page.agents:
+        # A deployment keeps the agents. A reset or a removal deletes them, the first one first.
+        first = await store.read(STATES + first_page.agents[0].agent)
+        if first is None or first.created > first_page.revision:
+            raise Refused("conflict", f"agents of {name} were deleted during the export")
 
 
 def _groups(summaries: Sequence[AgentSummary]) -> Iterator[list[str]]:
