@@ -94,13 +94,17 @@ def check_keyed(agent: Agent, code: AgentCode) -> None:
 
 
 def _reason(error: BaseException) -> str:
-    """The error in words, and its line."""
+    """The error in words, and its line: in the user's own code, even if a library has raised it."""
     frames = [
         frame
         for frame in traceback.extract_tb(error.__traceback__)
         if "importlib" not in frame.filename
         and not frame.filename.startswith((*OUR_DIRECTORIES, contextlib.__file__))
     ]
+    if directory := os.environ.get(DIRECTORY_VARIABLE):
+        frames = [
+            each for each in frames if Path(each.filename).is_relative_to(directory)
+        ] or frames
     location = f" ({Path(frames[-1].filename).name}, line {frames[-1].lineno})" if frames else ""
     what = str(error).lower() if isinstance(error, ModuleNotFoundError) else str(error)
     kind = "" if isinstance(error, ImportError | UsageError) else f"{type(error).__name__}: "

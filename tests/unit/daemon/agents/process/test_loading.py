@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from muster.agents.process.loading import CannotLoad, load
+from muster.client._own_files import DIRECTORY_VARIABLE
 from muster_protocol.programs.records import AgentCode
 
 SHOP = """
@@ -44,6 +45,14 @@ def test_a_wrong_declaration_is_refused_with_the_line_of_its_class(
     monkeypatch.syspath_prepend(tmp_path)
     with pytest.raises(CannotLoad, match=r"^Cart.post cannot .* \(shop_hiding.py, line 2\)$"):
         load(AgentCode(module="shop_hiding"))
+
+
+def test_an_error_of_a_library_is_refused_with_the_users_line(tmp_path, monkeypatch):
+    (tmp_path / "bad_settings.py").write_text("import json\njson.loads('{')\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setenv(DIRECTORY_VARIABLE, str(tmp_path))
+    with pytest.raises(CannotLoad, match=r"^JSONDecodeError.* \(bad_settings.py, line 2\)$"):
+        load(AgentCode(module="bad_settings"))
 
 
 def test_a_wrong_range_is_refused_with_the_users_line(tmp_path, monkeypatch):
