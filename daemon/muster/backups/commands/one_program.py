@@ -72,7 +72,9 @@ class RestoredResult(msgspec.Struct, frozen=True, kw_only=True):
 def restore_one(args: argparse.Namespace, context: Context, backup: Path) -> int:
     """Returns the exit code. Errors: MusterError, OSError."""
     if args.skip or args.without_secrets or args.yes:
-        raise UsageError("--skip, --without-secrets and --yes have no effect with --only")
+        raise UsageError(
+            "--skip, --without-secrets and --yes have no effect with --only: leave them out"
+        )
     context.require("restore.begin")
     restore = _Restore(args, context, backup)
     programs = restore.programs()

@@ -75,6 +75,8 @@ def programs(result: ProgramsResult) -> list[Block]:
         how = "start them with: muster resume"
         if any(row.program is not None and row.program.data for row in result.programs):
             how += "; or on new hosts, which need the volumes: muster restore DIR"
+        else:
+            how += "; or to finish a restore: muster restore DIR"
         held = [Styled(f"ON HOLD: {reason}; {how}", "warn")]
     if result.former_hosts:
         from muster_protocol.scheduler.lease_status import former_workers
