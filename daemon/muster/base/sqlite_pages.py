@@ -41,7 +41,13 @@ _FOR_THE_WRITER: Final = """
 """
 
 _OF_THE_HOST: Final = frozenset(
-    (sqlite3.SQLITE_IOERR, sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_PERM, sqlite3.SQLITE_BUSY)
+    (
+        sqlite3.SQLITE_IOERR,
+        sqlite3.SQLITE_CANTOPEN,
+        sqlite3.SQLITE_PERM,
+        sqlite3.SQLITE_BUSY,
+        sqlite3.SQLITE_PROTOCOL,
+    )
 )
 """Any other error comes from the file's content. A flipped bit can make it read-only, or rename
 its table."""
