@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from muster.agents.handlers.states import EXPORT_PATIENCE_S, StateHandlers
-from muster.agents.stored import tasks
+from muster.agents.stored import tasks, transfer
 from muster.agents.stored.access import AgentStore
 from muster.base.world import PAGE_LOADS, PAGE_SCANS, PAGE_WRITES, SeededEntropy, TrioClock
 from muster.store.disaster_recovery import read_voter, recover
@@ -506,6 +506,15 @@ async def test_an_export_fails_if_its_class_begins_anew(autojump_clock, monkeypa
             await chat.save(only, AGENTS[0])
         with pytest.raises(Refused, match="during the export"):
             await sizes_of(pieces)
+
+
+async def test_no_export_begins_during_a_reset(autojump_clock):
+    async with chat_cluster(1) as (chat, only):
+        await declare_chat(chat, only)
+        store = AgentStore(functools.partial(chat.do, only))
+        await tasks.begin_restart(store, "chat")
+        with pytest.raises(Refused, match="under way"):
+            await anext(transfer.export(store, "chat"))
 
 
 async def inject_fault(chat, rng):

@@ -27,6 +27,10 @@ from muster_protocol.limits import VALUE_BYTES_MAX
 from muster_protocol.programs.agent_names import check_key
 
 RAW: Final = "$msgpack"
+LINE_END: Final = "}\n"
+
+INCOMPLETE: Final = "this export is incomplete"
+"""The last line of a failed export begins with this."""
 
 _ERRORS: Final = (msgspec.MsgspecError, RemoteError, *ENCODING_ERRORS)
 
@@ -101,6 +105,8 @@ def from_line(text: str | bytes) -> ExportedAgent:
         entries = {key: encode(_from_json(value)) for key, value in line.entries.items()}
         agent = ExportedAgent(line.key, encode(SavedState(0, line.code, state, timers)), entries)
     except _ERRORS as error:
+        if text[: len(INCOMPLETE)] in (INCOMPLETE, INCOMPLETE.encode()):
+            raise UsageError(f"{INCOMPLETE}: repeat it, or delete this line") from error
         raise UsageError(f"this is no exported agent: {error}") from error
     if entries and not state:
         raise UsageError("an agent with entries needs a state, such as {}")

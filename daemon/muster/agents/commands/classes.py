@@ -112,17 +112,24 @@ def _agents_view(name: str, result: AgentsResult) -> list[Block]:
 
 
 def _export(args: argparse.Namespace, context: Context) -> int:
+    """The end of each line goes out with the next one. So the last line is broken, and no import
+    accepts the file, even if this process is killed."""
+    from muster_protocol.agents.export_lines import INCOMPLETE, LINE_END
+
     count = 0
+    held_back = ""
     try:
         for line in context.client.states.export_lines(args.name):
-            context.terminal.write_bytes(line.encode())
+            context.terminal.write_bytes((held_back + line.removesuffix(LINE_END)).encode())
+            held_back = LINE_END
             count += 1
     except (MusterError, KeyboardInterrupt):
         if count:
-            incomplete = f"this export is incomplete: it ends after {_agents(count)}"
-            context.terminal.write_bytes(f"{incomplete}\n".encode())  # so no import accepts it
+            incomplete = f"{INCOMPLETE}: it ends after {_agents(count)}"
+            context.terminal.write_bytes(f"{held_back}{incomplete}\n".encode())
             context.terminal.note(incomplete)
         raise
+    context.terminal.write_bytes(held_back.encode())
     context.terminal.note(f"exported {_agents(count)}")
     return Exit.OK
 
@@ -142,7 +149,10 @@ def _import(args: argparse.Namespace, context: Context) -> int:
             for _ in agents_in(file):
                 pass
             file.seek(start)
-        result = context.client.states.import_lines(args.name, file, replace=args.replace)
+        try:
+            result = context.client.states.import_lines(args.name, file, replace=args.replace)
+        except UsageError as error:
+            raise UsageError(f"{error}; earlier lines may have been imported") from error
     context.show(result, lambda _: [f"imported {_agents(result.imported)}"])
     if result.skipped:
         keys = ", ".join(result.skipped[:KEYS_SHOWN])

@@ -61,6 +61,8 @@ _ALL_ENTRIES: Final = (("", "\U0010ffff"),)
 async def export(store: AgentStore, name: str) -> AsyncGenerator[AgentPiece]:
     """The pieces of all agents of a class. Errors: Refused."""
     _, at_start = await store.keyed_class(name)
+    if await store.read(TASKS + name) is not None:
+        raise Refused("conflict", f"a reset or rollback of {name} is under way: muster state list")
     page = first_page = await store.summaries(Summarize(f"{name}/"))
     while True:
         for group in _groups(page.agents):
