@@ -12,7 +12,6 @@ one daemon of the large cluster, with its children.
 from __future__ import annotations
 
 import argparse
-import collections
 import contextlib
 import json
 import math
@@ -58,15 +57,17 @@ agents a second beside three voters and a catch-up."""
 LEDGER: Final = "ledger.json"
 
 
-def await_balance(site: Site) -> None:
-    def is_even() -> bool:
-        (row,) = answer_of(site.leader(), "programs.list").programs
-        shards = collections.Counter(each.node for each in row.copies)
-        counts = [shards[node.name] for node in site.nodes]
-        return row.state == "running" and max(counts) - min(counts) <= 2
+def await_shards(site: Site) -> list[LocalNode]:
+    """Wait until all shards answer, and return their hosts."""
 
-    site.wait(is_even, "the shards do not spread")
+    def hosts() -> list[LocalNode]:
+        (row,) = answer_of(site.leader(), "programs.list").programs
+        names = {each.node for each in row.copies}
+        return [node for node in site.nodes if row.state == "running" and node.name in names]
+
+    site.wait(hosts, "the shards do not run")
     site.call_each_shard(site.leader())
+    return site.wait(hosts, "the shards have stopped")
 
 
 def restart_s(site: Site) -> float:
@@ -80,9 +81,10 @@ def restart_s(site: Site) -> float:
 
 
 def failover_s(site: Site) -> float:
-    """From the death of the leader's host until each shard has saved a turn."""
-    await_balance(site)
-    node = site.leader()
+    """From the death of a host with shards until each shard has saved a turn. That is the leader,
+    unless it has died in an earlier round, and has no shards yet."""
+    hosts = await_shards(site)
+    node = leader if (leader := site.leader()) in hosts else hosts[0]
     began = time.monotonic()
     node.kill_host()
     site.call_each_shard(site.others(node)[0])
@@ -209,7 +211,7 @@ class Trial:
                 site.await_voters(BULK_TIMEOUT_S)
             command(site.leader(), "start", NAME)
             site.ledger.idle_s = AT_ONCE_S  # or the shards would check again only in a minute
-            await_balance(site)
+            await_shards(site)
             site.ledger.idle_s = IDLE_TIMEOUT_S
         self.report(
             "store, MiB", answer_of(self.large.leader(), "states.usage").store_bytes / 2**20
