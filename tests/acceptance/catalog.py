@@ -81,7 +81,7 @@ TESTS: Final = {
         needs_quiet=True,
     ),
     "site": Acceptance(
-        "--files 2000 --only deploy,power,restore,sick+partition,rotate+disk",
+        "--files 2000 --store-mib 8 --only deploy,power,restore,sick+partition,daemons",
         True,
         ("iproute2", "debootstrap", "systemd-container", "e2fsprogs", "mount"),
     ),

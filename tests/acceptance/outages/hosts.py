@@ -57,13 +57,6 @@ class Host(hosts.Host):
         """systemd starts it again."""
         self.run("systemctl kill --kill-whom=main --signal=KILL musterd")
 
-    def kill_daemon(self) -> None:
-        """It stays dead until `start_daemon` or a boot."""
-        self.run("systemctl kill --kill-whom=main --signal=KILL musterd && systemctl stop musterd")
-
-    def start_daemon(self) -> None:
-        self.run("systemctl start musterd")
-
     def proxies(self) -> set[str]:
         """The Caddy processes of the ingress here. Any host may run HAProxy for its version."""
         pids = self.run("pidof caddy", code=None).split() if self.is_up else []

@@ -43,7 +43,7 @@ services:
     depends_on:
       migrate: {{ condition: service_completed_successfully }}
     x-muster:
-      route: front.test:8000
+      route: orders.test:8000
   dump:
     image: {POSTGRES.name}
     user: root

@@ -1,9 +1,9 @@
 """One site with all features, under faults: `make acceptance NAME=site`, as root.
 
-Three booted hosts run three routed stacks, one of them with PostgreSQL and many files, a cron job,
-a keyed agent, a queue, a model with an artifact, and a pool. A seeded schedule mixes the actions of
-an operator with faults, also two at once. After each event, the site has to recover by itself, and
-four judges read the records of the clients and the programs.
+Three booted hosts with firewalls run the ingress, a PostgreSQL cluster, four routed stacks, a cron
+job, a keyed agent with a gigabyte of data, a queue, a model with an artifact, and a pool. A seeded
+schedule mixes the actions of an operator with faults, also two at once. After each event, the site
+has to recover by itself, and five judges read the records of the clients and the programs.
 
 The seed chooses the events and their hosts. Where the programs run is muster's choice, and may
 differ between runs. After a failure, the hosts' journals are in a directory that the test names.
@@ -23,9 +23,9 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from acceptance.catalog import require
-from acceptance.site import schedule
+from acceptance.site import old_carts, schedule
 from acceptance.site.defects import DEFECTS
-from acceptance.site.hosts import PACKAGES, Host
+from acceptance.site.hosts import PACKAGES, SITE_PACKAGES, SITE_WORKER, Host
 from acceptance.site.trial import Objection, Trial
 from muster_protocol.errors import LocalError
 from systemd.cluster import each
@@ -59,12 +59,18 @@ def site(report: Report, hosts: Sequence[Host], package: Path, args: argparse.Na
     step = report.step
     join_bridge()
     trial = Trial(hosts, package, args.seed)
+    operator = trial.operator
     try:
         step("three hosts get the package", lambda: each(hosts, lambda x: x.provision(package)))
         if args.plant:
             each(hosts, DEFECTS[args.plant].plant)
-        step("muster init on one, muster join on the others", trial.operator.create_cluster)
-        step("the ingress and all programs", trial.operator.declare)
+        step(
+            "muster init on one, muster join on the others",
+            lambda: operator.create_cluster(SITE_WORKER),
+        )
+        step("the ingress, the database and all programs", operator.declare)
+        carts = args.store_mib * old_carts.PER_MIB
+        step(f"the store gets {args.store_mib} MiB", lambda: operator.import_carts(carts))
         step(f"the shop gets {args.files} files", lambda: trial.fill(args.files))
         step("all services answer", trial.visit)
         if args.plant:
@@ -112,6 +118,7 @@ def main() -> int:
     names = ", ".join([*schedule.ACTIONS, *schedule.FAULTS])
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--files", type=int, default=150_000, help="in the volume of the shop")
+    parser.add_argument("--store-mib", type=int, default=1024, help="of imported agents")
     what = parser.add_mutually_exclusive_group()
     what.add_argument("--minutes", type=float, default=30.0, help="of seeded events")
     what.add_argument(
@@ -122,9 +129,14 @@ def main() -> int:
     )
     parser.add_argument("--inside", nargs=2, type=Path, help=argparse.SUPPRESS)
     args = parser.parse_args()
-    if args.files < 1 or args.minutes <= 0:
-        parser.error("--files and --minutes must be positive")
-    part = SitePart(functools.partial(site, args=args), packages=PACKAGES, fill_cache=programs_tree)
+    if min(args.files, args.store_mib, args.minutes) <= 0:
+        parser.error("--files, --store-mib and --minutes must be positive")
+    part = SitePart(
+        functools.partial(site, args=args),
+        packages=PACKAGES,
+        added=SITE_PACKAGES,
+        fill_cache=programs_tree,
+    )
     if args.inside:
         return run_inside(part, *args.inside)
     require("site")

@@ -11,9 +11,9 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from acceptance.site import declarations
-from acceptance.site.declarations import SICK, TOML
-from acceptance.site.hosts import INGRESS, WORKER, Host
+from acceptance.site import declarations, old_carts
+from acceptance.site.declarations import NAMES, PROJECT, SICK
+from acceptance.site.hosts import DATABASE, INGRESS, SITE_WORKER, WORKER, Host
 from acceptance.site.records import Period, Records, Release
 from systemd.containers import Failed
 from systemd.journey import SECRET, expect
@@ -22,6 +22,11 @@ COMMAND_TIMEOUT_S: Final = 900.0
 """On saturated cores, a backup of 150,000 files takes up to ten minutes."""
 RETRY_INTERVAL_S: Final = 3.0
 ENABLE_INGRESS: Final = f"muster ingress enable --address {INGRESS}/24 --internal '*'"
+FOUNDATIONS: Final = (
+    f"{ENABLE_INGRESS} --everywhere",
+    f"muster postgres create db --address {DATABASE}/24",
+    f"muster postgres add db {PROJECT} --for {PROJECT}",
+)
 
 
 class Backup(NamedTuple):
@@ -37,7 +42,7 @@ class Operator:
     def __init__(self, hosts: Sequence[Host], package: Path, records: Records) -> None:
         self.is_disturbed = False
         """Whether a fault accompanies the present action. Only then may a command fail."""
-        self.releases = dict.fromkeys(TOML, "1")
+        self.releases = dict.fromkeys(NAMES, "1")
         self._hosts = hosts
         self._package = package
         self._records = records
@@ -66,30 +71,42 @@ class Operator:
         return [each for each in self._hosts if each is not host]
 
     def _apply(self, name: str, *hosts: Host) -> str:
-        return self._run(f"muster apply /ops/{name}/muster.toml --yes", *hosts)
+        return self._run(declarations.apply_command(name, self.releases[name]), *hosts)
 
     def _replace_release(self, name: str, release: str, work: Callable[[], object]) -> None:
         """Record that this release may answer during `work`, and no other one after it."""
         earlier = [x for x in self._records.releases if x.program == name and x.ended == math.inf]
         self._records.releases.append(Release(name, release, time.time()))
         declarations.write(self._work / "ops", name, release)
+        self.releases[name] = release
         work()
         for each in earlier:
             each.ended = time.time()
-        self.releases[name] = release
 
     # --- the set-up -----------------------------------------------------------------------------
 
-    def create_cluster(self) -> None:
+    def create_cluster(self, options: str = WORKER) -> None:
         first, *others = self._hosts
-        result = json.loads(first.run(f"muster init {WORKER} --json"))
+        result = json.loads(first.run(f"muster init {options} --json"))
         for host in others:
             host.run(f"echo {result['secret']} | {result['join']}")
 
     def declare(self) -> None:
-        self._run(ENABLE_INGRESS)
+        for command in FOUNDATIONS:
+            self._run(command)
         for name, release in self.releases.items():
             self._replace_release(name, release, lambda name=name: self._apply(name))
+
+    def import_carts(self, count: int) -> None:
+        old_carts.write(self._work / "ops/carts.jsonl", count)
+        self._run("muster stop cart && muster state import cart /ops/carts.jsonl")
+        self._run("rm /ops/carts.jsonl && muster start cart")
+        self._records.old_carts = count
+
+    def compare_carts(self) -> None:
+        self._run("muster state export cart >/ops/carts.jsonl")
+        wrong = old_carts.differing(self._work / "ops/carts.jsonl", self._records.old_carts)
+        expect(not wrong, f"{len(wrong)} imported carts are missing or wrong, such as {wrong[:3]}")
 
     # --- actions --------------------------------------------------------------------------------
 
@@ -111,7 +128,7 @@ class Operator:
         declarations.write(self._work / "ops", name, SICK)
         hosts = host, *self._others(host)
         # During a fault, `_run` would repeat a command that has wrongly succeeded.
-        command = f"muster apply /ops/{name}/muster.toml --yes && touch /ops/accepted"
+        command = f"{declarations.apply_command(name, SICK)} && touch /ops/accepted"
         output = self._run(command, *hosts, code=1)
         expect(not (self._work / "ops/accepted").exists(), "the bad version was accepted")
         expect("rolled back" in output or self.is_disturbed, f"no rollback: {output}")
@@ -124,8 +141,9 @@ class Operator:
         runs = self._work / "ledger/runs"
         before = set(runs.iterdir())
         hosts = host, *self._others(host)
-        self._run(ENABLE_INGRESS, *hosts)
-        for name in TOML:
+        for command in FOUNDATIONS:
+            self._run(command, *hosts)
+        for name in NAMES:
             self._apply(name, *hosts)
         self._run(f"muster start wiki && muster undrain {host.name}", *hosts)
         started = [each.name for each in set(runs.iterdir()) - before]
@@ -164,9 +182,10 @@ class Operator:
             self._run(f"muster rm {name} || ! muster ps {name}", *hosts)
             restore = f"muster restore {path} --only {name} --secret-file /vault/secret"
             output = self._run(restore, *hosts)
-            as_of = re.search(r"restored as of ([\d-]+ [\d:]+)", output)[1]
-            since = time.mktime(time.strptime(as_of, "%Y-%m-%d %H:%M:%S"))
-            self._records.losses.add(Period(name, since, time.time()))
+            if name != PROJECT:  # its data have stayed in the database
+                as_of = re.search(r"restored as of ([\d-]+ [\d:]+)", output)[1]
+                since = time.mktime(time.strptime(as_of, "%Y-%m-%d %H:%M:%S"))
+                self._records.losses.add(Period(name, since, time.time()))
             self._records.stops[-1] = Period(name, began, time.time())
             self._run(f"muster start {name}", *hosts)
 
@@ -203,5 +222,5 @@ class Operator:
         host.provision(self._package)
         host.write("/root/secret", secret, 0o600)
         members = " ".join(each.address for each in others)
-        self._run(f"muster join {members} {WORKER} --secret-file /root/secret", host)
+        self._run(f"muster join {members} {SITE_WORKER} --secret-file /root/secret", host)
         return host.name

@@ -11,8 +11,8 @@ import time
 import uuid
 from typing import Any, Final
 
-from acceptance.site.hosts import INGRESS, Host
-from acceptance.site.records import Records, Request, Status
+from acceptance.site.hosts import DATABASE, INGRESS, Host
+from acceptance.site.records import STACKS, Records, Request, Status
 from systemd.background import Background
 
 ERRORS: Final = (OSError, ValueError, http.client.HTTPException)
@@ -24,11 +24,18 @@ STATUS_INTERVAL_S: Final = 1.0
 STATUS_PORT: Final = 7412
 
 
-def ask(context: ssl.SSLContext, service: str, token: str = "", *, timeout_s: float) -> Any:
+def ask(
+    context: ssl.SSLContext,
+    service: str,
+    token: str = "",
+    *,
+    timeout_s: float,
+    address: str = INGRESS,
+) -> Any:
     """Send a token through the ingress, or without one, list the tokens. Errors: `ERRORS`."""
-    name = f"{service if service in ('shop', 'wiki') else 'front'}.test"
+    name = f"{service if service in STACKS else 'front'}.test"
     with contextlib.closing(http.client.HTTPConnection(name)) as connection:
-        plain = socket.create_connection((INGRESS, 443), CONNECT_TIMEOUT_S)
+        plain = socket.create_connection((address, 443), CONNECT_TIMEOUT_S)
         plain.settimeout(timeout_s)
         connection.sock = context.wrap_socket(plain, server_hostname=name)
         connection.request("POST" if token else "GET", f"/{service}/{token}")
@@ -76,7 +83,9 @@ class Watcher(Background):
                 verdict = self._verdict()
             except ERRORS:
                 verdict = "no answer"
-            self._records.statuses.append(Status(self._host.name, began, verdict))
+            addresses = self._host.proc("net/fib_trie").split()
+            has = INGRESS in addresses, DATABASE in addresses
+            self._records.statuses.append(Status(self._host.name, began, verdict, *has))
 
     def _verdict(self) -> str:
         connection = http.client.HTTPConnection("127.0.0.1", STATUS_PORT, timeout=2)

@@ -9,6 +9,7 @@ import shutil
 from pathlib import Path
 from typing import Final
 
+from acceptance.site.records import STACKS
 from systemd.debian_images import POSTGRES, REGISTRY, Image
 
 PROGRAMS: Final = Path(__file__).with_name("programs")
@@ -85,7 +86,32 @@ command = ["sh", "-c", "date +%s.%N >>/ledger/report"]
 }
 """The table of each program."""
 
-SOURCES: Final = {"shop": "web", "wiki": "web", "front": "web", "pool": "", "report": ""}
+PROJECT: Final = "orders"
+"""A Compose project whose image is in no registry. Its data are in the PostgreSQL cluster."""
+COMPOSE: Final = f"""\
+services:
+  app:
+    image: localhost/orders:RELEASE_NAME
+    restart: always
+    volumes: {MOUNTS[:3]}
+    healthcheck: {{ test: [CMD, wget, -qO-, "http://127.0.0.1:8000/health"], interval: 5s }}
+    x-muster:
+      push: true
+      route: orders.test:8000
+      secret-env: {{ DATABASE_URL: database-url }}
+x-muster:
+  on-failure: rollback
+  TRIAL
+"""
+CONTAINERFILE: Final = f"""\
+FROM {BASE.name}
+COPY web.py /web.py
+ENV RELEASE=RELEASE_NAME
+CMD ["/usr/bin/python3", "/web.py"]
+"""
+
+NAMES: Final = (*TOML, PROJECT)
+SOURCES: Final = {**dict.fromkeys(STACKS, "web"), "pool": "", "report": ""}
 """The file in `PROGRAMS`, where it does not have the program's name."""
 
 
@@ -98,14 +124,36 @@ def weights_digest(release: str) -> str:
     return hashlib.sha256(weights(release)).hexdigest()
 
 
+def apply_command(name: str, release: str) -> str:
+    """The shell command that deploys what `write` has written to /ops."""
+    if name != PROJECT:
+        return f"muster apply /ops/{name}/muster.toml --yes"
+    # Each release is built once, so that a repeated deployment has the same image.
+    image, archive = f"localhost/{name}:{release}", f"/ops/{name}-{release}.tar"
+    build = (
+        f"podman build -q --isolation chroot -t {image} /ops/{name}"
+        f" && podman save {image} >{archive}.new && mv {archive}.new {archive}"
+    )
+    return (
+        f"flock /ops sh -c 'test -e {archive} || ({build})' && podman load -q -i {archive}"
+        f" && muster apply /ops/{name}/compose.yaml --yes"
+    )
+
+
 def write(top: Path, name: str, release: str) -> None:
-    """Write `top`/`name`/muster.toml, and the files that it names."""
+    """Write the declaration into `top`/`name`, with the files that it names."""
     directory = top / name
     shutil.rmtree(directory, ignore_errors=True)
     directory.mkdir()
-    trial = 'healthy-within = "25s"' if release == SICK else ""
-    table = TOML[name].replace("RELEASE_NAME", release).replace("TRIAL", trial)
-    (directory / "muster.toml").write_text(f"[{name}]\n{table}\n")
+    if name == PROJECT:
+        files = {"compose.yaml": COMPOSE, "Containerfile": CONTAINERFILE}
+        trial = "healthy-within: 25s"
+    else:
+        files = {"muster.toml": f"[{name}]\n{TOML[name]}\n"}
+        trial = 'healthy-within = "25s"'
+    for file, template in files.items():
+        text = template.replace("TRIAL", trial if release == SICK else "")
+        (directory / file).write_text(text.replace("RELEASE_NAME", release))
     if source := SOURCES.get(name, name):
         code = (PROGRAMS / f"{source}.py").read_text()
         (directory / f"{source}.py").write_text(code.replace('= "RELEASE"', f'= "{release}"'))

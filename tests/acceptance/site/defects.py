@@ -54,4 +54,11 @@ DEFECTS: Final = {
         "self._programs = ()",
         "sick:shop",
     ),
+    # A worker ignores its keepers, so programs stop without the daemons.
+    "outage": Defect(
+        "muster_protocol/worker/lease.py",
+        "self._contacts.granted_at(terms.keepers) if terms.keepers else self.renewed_at",
+        "self.renewed_at",
+        "daemons",
+    ),
 }

@@ -23,6 +23,17 @@ WORKER: Final = (
 )
 """The options of `muster init` and `muster join`."""
 
+DATABASE: Final = f"{NETWORK}.90"
+SITE_WORKER: Final = (
+    f"{WORKER} --allow-pushed-image '*' --allow-user postgres --allow-address {DATABASE}/24"
+)
+SITE_PACKAGES: Final = ("patroni", "python3-etcd", "postgresql", "ufw", "nftables")
+"""`site` needs these, besides what the other tests on such hosts need."""
+
+UFW_HOST: Final = "n3"
+UFW_PORTS: Final = ("7411", "7416/udp", "80,443,5432,8008/tcp")
+"""docs/operating/firewalls.md"""
+
 DISK_BYTES: Final = 16 * 2**30
 """The image is sparse."""
 SHARED: Final = ("ledger", "ops", "vault")
@@ -63,18 +74,34 @@ class Host(Container):
         stack_hosts.boot(self)
 
     def provision(self, package: Path) -> None:
-        """Boot an empty host, and install what docs/start/two-sites.md says."""
+        """Boot an empty host, and install what the manual says, with a firewall."""
         self.write("/etc/tmpfiles.d/loop.conf", btrfs.DEVICES)
         self.write("/etc/containers/containers.conf", images.CONTAINERS_CONF)
+        self.write("/etc/resolv.conf", "nameserver 127.0.0.1\n")
         self.start()
         install(self, package)
-        self.run("systemctl disable --now caddy haproxy")
+        self.run("systemctl disable --now caddy haproxy postgresql")
+        if self.name == UFW_HOST:
+            self.run("".join(f"ufw allow {port} && " for port in UFW_PORTS) + "ufw --force enable")
+        else:
+            self.run("systemctl enable --now nftables")
         with _IMAGES_LOCK:
             if not (self.work / "vault/images.tar").exists():
                 for image in (POSTGRES, BASE):
                     debian_images.load([self], image, self.work)
                 self.run(f"podman save -m -o /vault/images.tar {POSTGRES.name} {BASE.name}")
         self.run("podman load -q -i /vault/images.tar && sync -f /srv")
+
+    def reload_firewall(self) -> None:
+        """Debian's configuration of nftables deletes all rules, also those of Podman."""
+        self.run("ufw reload" if self.name == UFW_HOST else "systemctl reload nftables")
+
+    def kill_daemon(self) -> None:
+        """It stays dead until `start_daemon` or a boot."""
+        self.run("systemctl kill --kill-whom=main --signal=KILL musterd && systemctl stop musterd")
+
+    def start_daemon(self) -> None:
+        self.run("systemctl start musterd")
 
     def cut_power(self) -> None:
         super().cut_power()

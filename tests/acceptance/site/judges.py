@@ -1,4 +1,4 @@
-"""The four judges of `site`. They read only the records, and share no code with muster."""
+"""The judges of `site`. They read only the records, and share no code with muster."""
 
 from __future__ import annotations
 
@@ -6,14 +6,14 @@ import bisect
 import collections
 import hashlib
 import itertools
-import time
 from collections.abc import Callable, Iterator
 from typing import Final
 
+from acceptance.site import old_carts
 from acceptance.site.declarations import PASSWORD, weights_digest
-from acceptance.site.records import Records, Request
+from acceptance.site.excuses import unexcused_outages
+from acceptance.site.records import SERVICES, Records, Request, clock
 
-SERVICES: Final = ("shop", "wiki", "front", "cart", "mails", "model", "pool")
 SINGLE: Final = ("shop", "wiki")
 """These have one instance."""
 
@@ -23,10 +23,6 @@ NOTICE_S: Final = 3.0
 RETURN_S: Final = 5.0
 """A host that was off or without a quorum has so long to hear of an outage."""
 POOL_ARGUMENT_BYTES: Final = 1_000_000
-
-
-def clock(wall: float) -> str:
-    return time.strftime("%T", time.localtime(wall))
 
 
 def lost(records: Records) -> Iterator[str]:
@@ -77,17 +73,18 @@ def wrong(records: Records) -> Iterator[str]:
         }
         if each.answer["release"] not in allowed:
             yield f"{what} is from release {each.answer['release']}, not from {sorted(allowed)}"
-        elif not _expected(each).items() <= each.answer.items():
-            yield f"{what} is {each.answer}, and should have {_expected(each)}"
+        elif not (expected := _expected(each, records)).items() <= each.answer.items():
+            yield f"{what} is {each.answer}, and should have {expected}"
 
 
-def _expected(request: Request) -> dict[str, str]:
+def _expected(request: Request, records: Records) -> dict[str, str]:
     token = request.token
     fields = {"program": request.service}
     if request.service == "shop":
         fields["secret"] = PASSWORD
     elif request.service == "cart":
         fields["key"] = token[-1]
+        fields["old"] = old_carts.digest(token[:4], records.old_carts)
     elif request.service == "model":
         data = (weights_digest(request.answer["release"]) + token).encode()
         fields["digest"] = hashlib.sha256(data).hexdigest()
@@ -115,7 +112,7 @@ def status(records: Records) -> Iterator[str]:
 
 def _informed_and_healthy(records: Records) -> Iterator[tuple[float, str]]:
     away_at: dict[str, float] = {}
-    for host, at, verdict in records.statuses:
+    for host, at, verdict, *_ in records.statuses:
         if verdict not in ("HEALTHY", "DEGRADED"):
             away_at[host] = at
         elif verdict == "HEALTHY" and at > away_at.get(host, 0.0) + RETURN_S:
@@ -127,4 +124,5 @@ JUDGES: Final[dict[str, Callable[[Records], Iterator[str]]]] = {
     "twice": twice,
     "wrong": wrong,
     "status": status,
+    "outage": unexcused_outages,
 }

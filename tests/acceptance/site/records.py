@@ -3,9 +3,19 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+import time
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import Final, NamedTuple
+
+STACKS: Final = ("shop", "wiki", "orders", "front")
+AGENTS: Final = ("cart", "mails", "model", "pool")
+"""Visitors use these through `front`."""
+SERVICES: Final = (*STACKS, *AGENTS)
+
+
+def clock(wall: float) -> str:
+    return time.strftime("%T", time.localtime(wall))
 
 
 class Request(NamedTuple):
@@ -31,11 +41,25 @@ class Period(NamedTuple):
 
 
 class Status(NamedTuple):
-    """The verdict of one host."""
+    """The verdict of one host, and whether its kernel has the floating addresses."""
 
     host: str
     at: float
     verdict: str
+    has_address: bool = False
+    """The address of the ingress."""
+    has_primary: bool = False
+    """The address of the database, which follows its primary."""
+
+
+class Disturbance(NamedTuple):
+    """An action or a fault, with the hosts that it has hit, or the program that it has changed."""
+
+    name: str
+    began: float
+    ended: float
+    hosts: Collection[str] = ()
+    program: str = ""
 
 
 @dataclass
@@ -52,6 +76,10 @@ class Release:
 class Records:
     requests: list[Request] = field(default_factory=list)
     statuses: list[Status] = field(default_factory=list)
+    events: list[Sequence[Disturbance]] = field(default_factory=list)
+    """The parts of each event."""
+    old_carts: int = 0
+    """So many agents were imported."""
     releases: list[Release] = field(default_factory=list)
     losses: set[Period] = field(default_factory=set)
     """muster has announced that the changes of these periods are missing."""

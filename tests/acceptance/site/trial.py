@@ -8,6 +8,7 @@ import math
 import random
 import ssl
 import time
+import uuid
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -16,10 +17,11 @@ from typing import Final
 from acceptance.cuts import Violation, diff, write_library
 from acceptance.site import clients
 from acceptance.site.actions import Operator
+from acceptance.site.faults import FAULTS
 from acceptance.site.hosts import Host
-from acceptance.site.judges import JUDGES, SERVICES, clock
-from acceptance.site.records import Period, Records
-from acceptance.site.schedule import ACTIONS, FAULTS, TARGETS, Event
+from acceptance.site.judges import JUDGES
+from acceptance.site.records import SERVICES, STACKS, Disturbance, Period, Records, clock
+from acceptance.site.schedule import ACTIONS, TARGETS, Event
 from systemd.background import Background
 from systemd.containers import Failed
 from systemd.journey import expect
@@ -29,8 +31,18 @@ RECOVERY_TIMEOUT_S: Final = 420.0
 POLL_INTERVAL_S: Final = 2.0
 FAULT_DELAY_S: Final = 10.0
 """The second of two things begins at most so long after the first."""
-FAULT_S: Final = (20.0, 60.0)
-VIEWS: Final = ("status", "ps", "routes", "data", "moves", "members", "blobs", "events --limit 300")
+VIEWS: Final = (
+    "status",
+    "ps",
+    "routes",
+    "data",
+    "moves",
+    "members",
+    "blobs",
+    "failover",
+    "postgres status",
+    "events --limit 300",
+)
 
 
 class Objection(Failed):
@@ -91,11 +103,12 @@ class Trial:
                 delay_s = chance.uniform(0, FAULT_DELAY_S) if parts else 0.0
                 own = random.Random(chance.random())
                 parts.append(pool.submit(self._do, name, host, own, delay_s))
-        summary = " + ".join(part.result() for part in parts)
+        disturbances, summaries = zip(*(part.result() for part in parts), strict=True)
+        self.records.events.append(disturbances)
         self.operator.is_disturbed = False
         self._settle()
         self._judge()
-        return f"{clock(began)}, {summary}; {self._outages(began)}"
+        return f"{clock(began)}, {' + '.join(summaries)}; {self._outages(began)}"
 
     def _choose_hosts(self, event: Event, chance: random.Random) -> list[Host]:
         """Another one for each part."""
@@ -106,19 +119,29 @@ class Trial:
                 hosts[index], hosts[other] = hosts[other], hosts[index]
         return hosts[: len(event)]
 
-    def _do(self, part: str, host: Host, chance: random.Random, delay_s: float) -> str:
+    def _do(
+        self, part: str, host: Host, chance: random.Random, delay_s: float
+    ) -> tuple[Disturbance, str]:
+        """Returns the record of this part of an event, and its summary."""
         time.sleep(delay_s)  # so that it meets the other at any of its steps
+        began = time.time()
         name, _, target = part.partition(":")
         if name in TARGETS:
-            return ACTIONS[name](self.operator, host, target or chance.choice(TARGETS[name]))
+            program = target or chance.choice(TARGETS[name])
+            summary = ACTIONS[name](self.operator, host, program)
+            return Disturbance(name, began, time.time(), program=program), summary
         if name in ACTIONS:
-            return ACTIONS[name](self.operator, host)
-        with FAULTS[name](host):
-            if self.operator.is_disturbed or name == "disk":
-                time.sleep(chance.uniform(*FAULT_S))  # services may stay down until it ends
-            else:
+            summary = ACTIONS[name](self.operator, host)
+            return Disturbance(name, began, time.time(), [host.name]), summary
+        fault = FAULTS[name]
+        hosts = self._hosts if fault.is_everywhere else [host]
+        with fault.hit(hosts):
+            if fault.causes_failover and not self.operator.is_disturbed:
                 self._until_all_answer(time.time() + POLL_INTERVAL_S)
-        return host.name
+            else:
+                time.sleep(chance.uniform(*fault.seconds))  # services may stay down until it ends
+        names = [each.name for each in hosts]
+        return Disturbance(name, began, time.time(), names), " ".join(names)
 
     def _settle(self) -> None:
         """Wait until the site is healthy and protected, without the help of the operator."""
@@ -127,12 +150,24 @@ class Trial:
             newest = {each.host: each.verdict for each in self.records.statuses[-9:]}
             if list(newest.values()) != ["HEALTHY"] * len(self._hosts):
                 return False
-            views = self._hosts[0].run("muster data && muster explain report", code=None)
-            return "not protected" not in views and views.count("could run here") == len(newest)
+            commands = "muster postgres status && muster data && muster explain report"
+            views = self._hosts[0].run(commands, code=None)
+            has_standbys = " synchronous " in views and " streaming " in views
+            has_workers = views.count("could run here") == len(newest)
+            return has_standbys and has_workers and "not protected" not in views
 
         self._until_all_answer(time.time())
         self._until(is_ready, "the site is not healthy and protected")
+        self._until(self._do_all_hosts_serve, "not every host serves every site")
         self._until_all_answer(time.time())
+
+    def _do_all_hosts_serve(self) -> bool:
+        try:
+            for host, name in itertools.product(self._hosts, STACKS):
+                clients.ask(self._tls, name, uuid.uuid4().hex, timeout_s=60.0, address=host.address)
+        except clients.ERRORS:
+            return False
+        return True
 
     def _until_all_answer(self, since: float) -> None:
         def silent() -> set[str]:
@@ -163,7 +198,7 @@ class Trial:
     def _read_tokens(self) -> bool:
         self.records.kept_at = time.time()
         try:
-            for name in ("shop", "wiki", "cart"):
+            for name in ("shop", "wiki", "orders", "cart"):
                 self.records.kept[name] = clients.ask(self._tls, name, timeout_s=60.0)
         except clients.ERRORS:
             return False
@@ -190,7 +225,7 @@ class Trial:
                     self.records.losses.add(loss)
 
     def finish(self) -> str:
-        """Judge what takes time: the queue, the cron job and the files."""
+        """Judge what takes time: the queue, the cron job, the store and the files."""
         self.close()
         records = self.records
         sent = {each.token for each in records.requests if each.service == "mails" and each.answer}
@@ -202,6 +237,7 @@ class Trial:
 
         self._until(is_done, "the queue has lost a job, or the cron job does not run")
         self._judge()
+        self.operator.compare_carts()
         try:
             diff(self._work / "library", self._host_of("shop").path(LIBRARY))
         except Violation as error:

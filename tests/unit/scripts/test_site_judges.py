@@ -10,8 +10,9 @@ import pytest
 
 from acceptance.site import schedule
 from acceptance.site.defects import DEFECTS
+from acceptance.site.excuses import EXCUSES, unexcused_outages
 from acceptance.site.judges import JUDGES
-from acceptance.site.records import Period, Records, Release, Request, Status
+from acceptance.site.records import Disturbance, Period, Records, Release, Request, Status
 
 ROOT = Path(__file__).parents[3]
 NOON = 1_800_014_400.0
@@ -86,7 +87,7 @@ def test_an_answer_is_from_its_program_and_release(request_, count):
 @pytest.mark.parametrize("last", [answered(100.0), Request("wiki", "b", 99, 100, error="refused")])
 def test_no_host_is_healthy_after_30_s_of_an_outage(status, stops, count, last):
     found = objections(requests=[answered(10.0), last], statuses=[status], stops=stops)
-    assert found == ["status"] * count
+    assert found.count("status") == count
 
 
 @pytest.mark.parametrize(("host", "at", "count"), [("n2", 47, 0), ("n2", 44, 1), ("n3", 47, 1)])
@@ -94,6 +95,60 @@ def test_only_a_host_that_has_just_returned_may_not_know(host, at, count):
     statuses = [Status(host, at, "NOT QUORATE"), Status("n2", 50.0, "HEALTHY")]
     found = objections(requests=[answered(10.0), answered(100.0)], statuses=statuses)
     assert found == ["status"] * count
+
+
+ALL = "n2 n3 n4"
+
+
+@pytest.mark.parametrize(
+    ("service", "parts", "began", "ended", "is_excused"),
+    [
+        ("wiki", {"backup": "n2"}, 110, 111, False),
+        ("wiki", {"power": "n2"}, 100, 140, True),
+        ("wiki", {"power": "n2"}, 100, 190, False),
+        ("wiki", {"power": "n2"}, 98, 120, False),
+        ("wiki", {"power": "n2"}, 300, 301, False),
+        ("wiki", {"power": "n3"}, 100, 101, False),
+        ("wiki", {"power": "n4"}, 100, 115, True),
+        ("wiki", {"power": "n4"}, 100, 140, False),
+        ("wiki", {"daemons": ALL}, 110, 111, False),
+        ("orders", {"daemons": ALL}, 110, 111, False),
+        ("cart", {"daemons": ALL}, 100, 220, True),
+        ("cart", {"daemons": ALL}, 100, 270, False),
+        ("wiki", {"stalls": ALL}, 100, 205, True),
+        ("orders", {"stall": "n4"}, 100, 205, True),
+        ("orders", {"stall": "n3"}, 100, 205, False),
+        ("front", {"stalls": ALL}, 110, 111, False),
+        ("wiki", {"firewalls": ALL}, 100, 103, True),
+        ("wiki", {"firewalls": ALL}, 100, 120, False),
+        ("wiki", {"pause": ALL}, 100, 202, True),
+        ("wiki", {"pause": ALL}, 100, 220, False),
+        ("wiki", {"disk": "n3", "stall": "n4"}, 300, 301, False),
+        ("wiki", {"disk": "n3", "disk:": "n4"}, 110, 111, False),
+        ("wiki", {"power": "n3", "partition": "n4"}, 100, 230, True),
+        ("wiki", {"power": "n2", "daemon": "n3"}, 100, 230, True),
+        ("wiki", {"deploy:wiki": ""}, 100, 110, True),
+        ("wiki", {"deploy:shop": ""}, 100, 101, False),
+        ("front", {"deploy:front": ""}, 100, 101, False),
+    ],
+)
+def test_an_event_excuses_only_what_it_has_hit(service, parts, began, ended, is_excused):
+    """The service runs on n2, and n4 has both addresses. The event lasts from 100 s to 200 s."""
+    event = []
+    for part, hosts in parts.items():
+        name, _, program = part.partition(":")
+        event.append(Disturbance(name, 100, 200, hosts.split(), program))
+    failed = [Request(service, "b", at, at + 1, error="refused") for at in range(began, ended)]
+    records = Records(
+        requests=[Request(service, "a", 96, 97, {"node": "n2"}), *failed],
+        statuses=[Status("n4", 97, "HEALTHY", has_address=True, has_primary=True)],
+        events=[event],
+    )
+    assert len(list(unexcused_outages(records))) == (not is_excused)
+
+
+def test_each_action_and_fault_says_what_it_excuses():
+    assert set(EXCUSES) == {*schedule.ACTIONS, *schedule.FAULTS}
 
 
 @pytest.mark.parametrize("judge", JUDGES)
@@ -112,7 +167,10 @@ def test_a_round_has_each_action_and_fault_and_a_seed_repeats_it():
     assert {event[0] for event in first if len(event) == 1} == names
 
 
-@pytest.mark.parametrize("text", ["", "jump", "power+drain", "power+disk+disk", "sick:pool"])
+@pytest.mark.parametrize(
+    "text",
+    ["", "jump", "power+drain", "power+disk+disk", "sick:pool", "power+daemons", "pause+disk"],
+)
 def test_a_wrong_list_of_events_is_refused(text):
     with pytest.raises(ValueError, match="no such event"):
         schedule.parse(text)

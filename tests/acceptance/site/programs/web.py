@@ -1,8 +1,9 @@
-"""The application of the three stacks. `POST /SERVICE/TOKEN` does one piece of work, and
+"""The application of the four stacks. `POST /SERVICE/TOKEN` does one piece of work, and
 `GET /SERVICE/` lists the tokens that the service has kept.
 
-`shop` keeps them in PostgreSQL, and `wiki` in a file. `front` passes them on to the agents, the
-queue and the pool. The release `sick` serves, but fails its health check.
+`shop` keeps them in its own PostgreSQL, `orders` in the PostgreSQL cluster, and `wiki` in a file.
+`front` passes them on to the agents, the queue and the pool. The release `sick` serves, but fails
+its health check.
 """
 
 import functools
@@ -26,15 +27,17 @@ LARGE_BYTES = 1_000_000
 
 
 class Shop:
-    def __init__(self):
-        self.sql("create table if not exists tokens (token text)")
+    """It starts without its database, as most web applications do."""
+
+    url = os.environ.get("DATABASE_URL", "postgresql://postgres@db")
 
     def sql(self, query, *values):
         import psycopg2
 
-        connection = psycopg2.connect(host="db", user="postgres")
+        connection = psycopg2.connect(self.url, connect_timeout=5)
         try:
             with connection, connection.cursor() as cursor:
+                cursor.execute("create table if not exists tokens (token text)")
                 cursor.execute(query, values)
                 return cursor.fetchall() if cursor.description else []
         finally:
@@ -46,6 +49,14 @@ class Shop:
 
     def get_shop(self):
         return [token for (token,) in self.sql("select token from tokens")]
+
+
+class Orders(Shop):
+    def post_orders(self, token):
+        self.sql("insert into tokens values (%s)", token)
+        return {}
+
+    get_orders = Shop.get_shop
 
 
 class Wiki:
@@ -74,7 +85,8 @@ class Front:
         return {}
 
     def post_cart(self, token):
-        return self.cluster.agent("cart", token[-1]).call("add", token=token)
+        old = self.cluster.agent("cart", token[:4]).call("digest")
+        return self.cluster.agent("cart", token[-1]).call("add", token=token) | {"old": old}
 
     def get_cart(self):
         return [each for key in self.keys for each in self.cluster.agent("cart", key).call("read")]
@@ -141,8 +153,9 @@ def beat():
 
 
 if __name__ == "__main__":
-    threading.Thread(target=beat, daemon=True).start()
+    if PROGRAM != "orders":  # a Compose project cannot write to a directory of its host
+        threading.Thread(target=beat, daemon=True).start()
     with ThreadingHTTPServer(("", 8000), Handler) as server:
-        server.app = {"shop": Shop, "wiki": Wiki, "front": Front}[PROGRAM]()
+        server.app = {"shop": Shop, "orders": Orders, "wiki": Wiki, "front": Front}[PROGRAM]()
         signal.signal(signal.SIGTERM, lambda *_: threading.Thread(target=server.shutdown).start())
         server.serve_forever()

@@ -1,0 +1,153 @@
+"""The judge of outages, and the outages that each action and fault excuses.
+
+An outage is a series of failed requests to one service. A request also fails if its visitor has
+waited for too long. An event excuses only the services that depend on what it has hit, and only
+for a limited time. The judge learns from the answers where a service runs, and never asks muster.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections.abc import Iterator, Sequence
+from typing import Final, NamedTuple
+
+from acceptance.site.records import AGENTS, SERVICES, Disturbance, Records, clock
+
+BRIEF_S: Final = 10.0
+"""Open connections break. A visitor may need its whole timeout to notice that."""
+TAKEOVER_S: Final = 25.0
+"""A host counts as dead after 10 s, and another one is ready."""
+START_S: Final = 60.0
+"""Programs have to start as well, or a standby has to be promoted. All hosts share two cores."""
+THROUGHOUT: Final = math.inf
+"""The outage lasts as long as its cause, and then for up to `START_S`."""
+RECENT_S: Final = 5.0
+"""The records of this time before an event show where everything ran."""
+
+
+class Excuse(NamedTuple):
+    """The longest outage of each kind of service."""
+
+    volume: float = 0.0
+    """`shop` and `wiki`, if their host or their program was hit."""
+    single: float = 0.0
+    """`orders`, if its host or its program was hit. It does not use the disk."""
+    replica: float = 0.0
+    """`front`, if one of its two hosts was hit."""
+    primary: float = 0.0
+    """`orders`, if the host with the primary of its database was hit."""
+    standby: float = 0.0
+    """`orders` in any case, because each other host has a standby."""
+    agents: float = 0.0
+    """The agents, the queue and the pool, which need the daemons and the store."""
+    address: float = 0.0
+    """All services, if the host with the address of the ingress was hit."""
+
+
+_MOVE: Final = Excuse(
+    volume=START_S,
+    single=START_S,
+    primary=TAKEOVER_S,
+    standby=BRIEF_S,
+    agents=TAKEOVER_S,
+    address=BRIEF_S,
+)
+_DEATH: Final = _MOVE._replace(
+    replica=TAKEOVER_S, primary=START_S, standby=TAKEOVER_S, agents=START_S, address=TAKEOVER_S
+)
+_NO_WRITES: Final = Excuse(
+    volume=THROUGHOUT, primary=THROUGHOUT, standby=TAKEOVER_S, agents=START_S
+)
+
+EXCUSES: Final = {
+    "repeat": Excuse(),
+    "backup": Excuse(),
+    "rotate": Excuse(),
+    "deploy": Excuse(volume=START_S, single=START_S),
+    "sick": Excuse(volume=THROUGHOUT, single=THROUGHOUT),
+    "restore": Excuse(volume=THROUGHOUT, single=THROUGHOUT, agents=THROUGHOUT),
+    "drain": _MOVE,
+    "reboot": _MOVE,
+    "replace": _DEATH,
+    "power": _DEATH,
+    "partition": _DEATH,
+    "daemon": _MOVE._replace(agents=START_S),
+    "daemons": Excuse(agents=THROUGHOUT),
+    "disk": _NO_WRITES,
+    "stall": _NO_WRITES._replace(address=BRIEF_S),
+    "stalls": _NO_WRITES._replace(agents=THROUGHOUT),
+    "firewalls": Excuse(BRIEF_S, BRIEF_S, BRIEF_S, agents=BRIEF_S),
+    "pause": Excuse(primary=THROUGHOUT, agents=THROUGHOUT),
+}
+AWAY: Final = ("reboot", "replace", "power", "partition")
+"""With two of these, one host of three is left, which has to stop its programs."""
+
+
+class Outage(NamedTuple):
+    """`noticed`: the end of the first request that has failed."""
+
+    service: str
+    began: float
+    noticed: float
+    ended: float
+    error: str
+
+
+def unexcused_outages(records: Records) -> Iterator[str]:
+    """No request fails, unless an action or a fault excuses that."""
+    for outage in _outages(records):
+        allowed_s = max((_allowed_s(outage, x, records) for x in records.events), default=0.0)
+        if (length_s := outage.ended - outage.began) > allowed_s:
+            yield (
+                f"{outage.service} was down for {length_s:.1f} s from {clock(outage.began)}, "
+                f"of which {allowed_s:.0f} s are excused: {outage.error}"
+            )
+
+
+def _outages(records: Records) -> Iterator[Outage]:
+    """Those after each service's first answer."""
+    for name in SERVICES:
+        requests = (each for each in records.requests if each.service == name)
+        served = itertools.dropwhile(lambda x: x.error, requests)
+        for has_failed, series in itertools.groupby(served, lambda x: bool(x.error)):
+            if has_failed:
+                first, *others = series
+                ended = max(each.ended for each in (first, *others))
+                yield Outage(name, first.began, first.ended, ended, first.error)
+
+
+def _allowed_s(outage: Outage, event: Sequence[Disturbance], records: Records) -> float:
+    """The length of this outage that an event excuses."""
+    began, ended = min(x.began for x in event), max(x.ended for x in event)
+    if outage.noticed < began or outage.began > ended + TAKEOVER_S:
+        return 0.0
+    rest_s = max(0.0, ended - outage.began)
+    if sum(part.name in AWAY for part in event) > 1:
+        return rest_s + START_S
+    longest_s = max(_longest_s(outage, part, began - RECENT_S, records) for part in event)
+    if any(part.name == "pause" for part in event):  # no visitor reaches any host
+        return rest_s + (START_S if longest_s else BRIEF_S)
+    if longest_s == THROUGHOUT:
+        return rest_s + START_S
+    is_delayed = longest_s and len(event) > 1  # a failover or a move may wait for the other part
+    return longest_s + (rest_s if is_delayed else 0.0)
+
+
+def _longest_s(outage: Outage, part: Disturbance, since: float, records: Records) -> float:
+    excuse, service = EXCUSES[part.name], outage.service
+    if part.program not in ("", service):
+        return 0.0
+    answers = (x for x in records.requests if x.service == service and x.answer)
+    hosts = {x.answer["node"] for x in answers if since < x.ended < outage.noticed}
+    hit = [x for x in records.statuses if x.host in part.hosts and since < x.at < outage.noticed]
+    lengths = [excuse.address if any(x.has_address for x in hit) else 0.0]
+    if service == "orders":
+        lengths.append(excuse.primary if any(x.has_primary for x in hit) else excuse.standby)
+    if service in AGENTS:
+        lengths.append(excuse.agents)
+    elif part.program or hosts.intersection(part.hosts):
+        lengths.append(
+            {"orders": excuse.single, "front": excuse.replica}.get(service, excuse.volume)
+        )
+    return max(lengths)
