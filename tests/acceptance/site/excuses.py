@@ -7,6 +7,7 @@ for a limited time. The judge learns from the answers where a service runs, and 
 
 from __future__ import annotations
 
+import collections
 import itertools
 import math
 from collections.abc import Iterator, Sequence
@@ -27,7 +28,7 @@ RECENT_S: Final = 5.0
 
 
 class Excuse(NamedTuple):
-    """The longest outage of each kind of service."""
+    """For how long each kind of service may be down."""
 
     volume: float = 0.0
     """`shop` and `wiki`, if their host or their program was hit."""
@@ -74,7 +75,7 @@ EXCUSES: Final = {
     "partition": _DEATH,
     "daemon": _MOVE._replace(agents=START_S),
     "daemons": Excuse(agents=THROUGHOUT),
-    "disk": _NO_WRITES,
+    "disk": _NO_WRITES._replace(agents=BRIEF_S),
     "stall": _NO_WRITES._replace(address=BRIEF_S),
     "stalls": _NO_WRITES._replace(agents=THROUGHOUT),
     "firewalls": Excuse(BRIEF_S, BRIEF_S, BRIEF_S, agents=BRIEF_S),
@@ -96,12 +97,16 @@ class Outage(NamedTuple):
 
 def unexcused_outages(records: Records) -> Iterator[str]:
     """No request fails, unless an action or a fault excuses that."""
+    used_s: dict[tuple[str, int], float] = collections.defaultdict(float)
     for outage in _outages(records):
-        allowed_s = max((_allowed_s(outage, x, records) for x in records.events), default=0.0)
-        if (length_s := outage.ended - outage.began) > allowed_s:
+        earlier = [x for x in records.events if min(part.began for part in x) <= outage.noticed]
+        key = outage.service, len(earlier)
+        allowed_s = max((_allowed_s(outage, x, records) for x in earlier), default=0.0)
+        used_s[key] += outage.ended - outage.began  # so many short outages count as a long one
+        if used_s[key] > allowed_s:
             yield (
-                f"{outage.service} was down for {length_s:.1f} s from {clock(outage.began)}, "
-                f"of which {allowed_s:.0f} s are excused: {outage.error}"
+                f"{outage.service} was down from {clock(outage.began)} to {clock(outage.ended)}. "
+                f"That makes {used_s[key]:.1f} s, and {allowed_s:.0f} s are excused: {outage.error}"
             )
 
 
@@ -118,20 +123,20 @@ def _outages(records: Records) -> Iterator[Outage]:
 
 
 def _allowed_s(outage: Outage, event: Sequence[Disturbance], records: Records) -> float:
-    """The length of this outage that an event excuses."""
+    """The time for which an event excuses the service of this outage."""
     began, ended = min(x.began for x in event), max(x.ended for x in event)
-    if outage.noticed < began or outage.began > ended + TAKEOVER_S:
+    if outage.began > ended + TAKEOVER_S:
         return 0.0
-    rest_s = max(0.0, ended - outage.began)
+    event_s = ended - began
     if sum(part.name in AWAY for part in event) > 1:
-        return rest_s + START_S
+        return event_s + START_S
     longest_s = max(_longest_s(outage, part, began - RECENT_S, records) for part in event)
     if any(part.name == "pause" for part in event):  # no visitor reaches any host
-        return rest_s + (START_S if longest_s else BRIEF_S)
+        return event_s + (START_S if longest_s else BRIEF_S)
     if longest_s == THROUGHOUT:
-        return rest_s + START_S
+        return event_s + START_S
     is_delayed = longest_s and len(event) > 1  # a failover or a move may wait for the other part
-    return longest_s + (rest_s if is_delayed else 0.0)
+    return longest_s + (event_s if is_delayed else 0.0)
 
 
 def _longest_s(outage: Outage, part: Disturbance, since: float, records: Records) -> float:

@@ -37,7 +37,7 @@ def _between(begin: Callable[[Host], object], end: Callable[[Host], object]) -> 
 _unplugged: Final = _between(Host.isolate, Host.reconnect)
 _dead: Final = _between(Host.kill_daemon, Host.start_daemon)
 _stalled: Final = _between(Host.stall_disk, Host.release_disk)
-_reloaded: Final = _between(Host.reload_firewall, Host.reload_firewall)
+_reloaded: Final = _between(Host.reload_firewall, lambda _: None)
 
 
 @contextlib.contextmanager

@@ -147,6 +147,15 @@ def test_an_event_excuses_only_what_it_has_hit(service, parts, began, ended, is_
     assert len(list(unexcused_outages(records))) == (not is_excused)
 
 
+@pytest.mark.parametrize(("failures", "count"), [(10, 0), (11, 1)])
+def test_the_short_outages_of_one_event_add_up(failures, count):
+    records = Records(events=[[Disturbance("disk", 0, 60, ["n2"])]])
+    for at in range(0, 2 * failures, 2):
+        records.requests.append(Request("pool", "a", at, at + 1, {"node": "n3"}))
+        records.requests.append(Request("pool", "b", at + 1, at + 2, error="no space"))
+    assert len(list(unexcused_outages(records))) == count
+
+
 def test_each_action_and_fault_says_what_it_excuses():
     assert set(EXCUSES) == {*schedule.ACTIONS, *schedule.FAULTS}
 
