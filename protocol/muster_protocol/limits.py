@@ -46,6 +46,9 @@ BLOB_BYTES_MAX: Final = 2 * 1024**3 + 1024**2
 BLOB_RESERVE_BYTES: Final = 512 * 1024**2
 """Blobs leave so much disk space free: twice the next Raft snapshot of a full store."""
 
+BLOB_MEMORY_BYTES_MAX: Final = 64 * 1024**2
+"""While a host's disk is full, its transient blobs may take so much memory together."""
+
 DEPTH_MAX: Final = 200
 """Lists and maps inside each other, in any value of a user. That is twice MongoDB's limit. Readers
 take up to three calls for a level, and Python allows 1,000."""

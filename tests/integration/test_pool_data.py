@@ -334,15 +334,16 @@ def test_a_remote_client_with_a_limited_token_outlives_its_host(nodes):
 
 @pytest.mark.root
 @pytest.mark.skipif(os.geteuid() != 0, reason="mounts a small file system")
-def test_only_the_value_that_does_not_fit_fails(nodes, pool):
+def test_with_a_full_disk_only_the_value_that_exceeds_the_memory_fails(nodes, pool):
     directory = nodes[0].directory / "state" / "blobs"
     assert pool.submit(len, bytes(MB)).result() == MB
-    options = f"size={BLOB_RESERVE_BYTES + 8 * 2**20}"
+    options = f"size={BLOB_RESERVE_BYTES}"
     subprocess.run(["mount", "-t", "tmpfs", "-o", options, "tmpfs", directory], check=True)
     try:
-        for future in (pool.submit(len, bytes(20 * 2**20)), pool.submit(bytes, 20 * 2**20)):
-            with pytest.raises(library.MusterError, match=r"20(\.0)? MiB, and n1 has [\d.]+ MiB"):
+        for future in (pool.submit(len, bytes(70 * 2**20)), pool.submit(bytes, 70 * 2**20)):
+            with pytest.raises(library.MusterError, match=r"70(\.0)? MiB, and n1 has 0 bytes"):
                 future.result()
-        assert [*pool.map(len, (os.urandom(3 * MB) for _ in range(8)))] == [3 * MB] * 8
+        assert [*pool.map(len, (os.urandom(20 * MB) for _ in range(8)))] == [20 * MB] * 8
+        assert pool.submit(bytes, 3 * MB).result() == bytes(3 * MB)
     finally:
         subprocess.run(["umount", "--lazy", directory], check=True)

@@ -21,6 +21,7 @@ from muster.base import large_files
 from muster.blobs.space import Space, write_all
 from muster.blobs.writeback import FLUSH_AFTER_S, STEP_BYTES, flush_step, may_stay_dirty
 from muster.client._blob_channel import PIECE_BYTES, Channel, NoSpace
+from muster_protocol.limits import BLOB_MEMORY_BYTES_MAX
 
 SPARE_BYTES_MAX: Final = 512 * 1024**2
 SPARE_S: Final = 1.0
@@ -36,11 +37,9 @@ UNMAP_DELAY_S: Final = 0.1
 class ScratchFile:
     """One thread at a time writes it. Errors of all methods: OSError."""
 
-    def __init__(self, space: Space, size: int, leave: int) -> None:
-        """Errors: also NoSpace."""
-        with tempfile.TemporaryFile(dir=space.directory, buffering=0) as file:
-            space.reserve(file.fileno(), size, leave=leave)
-            self.descriptor = os.dup(file.fileno())
+    def __init__(self, descriptor: int, size: int) -> None:
+        """It takes a copy of the descriptor."""
+        self.descriptor = os.dup(descriptor)
         self.size = size
         self.created_at = time.monotonic()
         self.written = 0
@@ -135,6 +134,8 @@ class ScratchFiles:
         self._lock = threading.Lock()
         self._spare: dict[ScratchFile, float] = {}
         """With the time at which each is closed."""
+        self._memory_files: set[ScratchFile] = set()
+        """Those that the disk has refused."""
 
     def take(self, size: int, *, leave: int) -> ScratchFile:
         """`leave`: as in `Space.reserve`. Errors: NoSpace, OSError."""
@@ -145,15 +146,39 @@ class ScratchFiles:
                     del self._spare[file]
                     return file
         try:
-            return ScratchFile(self._space, size, leave)
-        except NoSpace:
+            return self._on_disk(size, leave)
+        except (NoSpace, OSError):
             self.close_spare(math.inf)
-        return ScratchFile(self._space, size, leave)
+        try:
+            return self._on_disk(size, leave)
+        except (NoSpace, OSError):
+            if (fallback := self._in_memory(size)) is None:
+                raise
+            return fallback
+
+    def _on_disk(self, size: int, leave: int) -> ScratchFile:
+        with tempfile.TemporaryFile(dir=self._space.directory, buffering=0) as file:
+            self._space.reserve(file.fileno(), size, leave=leave)
+            return ScratchFile(file.fileno(), size)
+
+    def _in_memory(self, size: int) -> ScratchFile | None:
+        """None if it would exceed the limit."""
+        with self._lock:
+            if size + sum(each.size for each in self._memory_files) > BLOB_MEMORY_BYTES_MAX:
+                return None
+            with os.fdopen(os.memfd_create("blob"), "rb", buffering=0) as memory:
+                os.fchmod(memory.fileno(), 0o600)  # or a reader could open it again for writing
+                file = ScratchFile(memory.fileno(), size)
+            self._memory_files.add(file)
+            return file
 
     def give_back(self, file: ScratchFile) -> None:
         """Its blob has ended."""
         now = time.monotonic()
-        if file.written == file.size and not file.flushed and now < file.created_at + REUSE_S:
+        if file in self._memory_files:
+            with self._lock:
+                self._memory_files.remove(file)
+        elif file.written == file.size and not file.flushed and now < file.created_at + REUSE_S:
             with self._lock:
                 if file.size + sum(each.size for each in self._spare) <= SPARE_BYTES_MAX:
                     self._spare[file] = now + SPARE_S
