@@ -46,8 +46,11 @@ BLOB_BYTES_MAX: Final = 2 * 1024**3 + 1024**2
 BLOB_RESERVE_BYTES: Final = 512 * 1024**2
 """Blobs leave so much disk space free: twice the next Raft snapshot of a full store."""
 
-BLOB_MEMORY_BYTES_MAX: Final = 64 * 1024**2
-"""While a host's disk is full, its transient blobs may take so much memory together."""
+BLOB_SENDER_MEMORY_BYTES_MAX: Final = 64 * 1024**2
+"""While a host's disk is full, the transient blobs of one sender may take so much memory."""
+
+BLOB_MEMORY_BYTES_MAX: Final = 3 * BLOB_SENDER_MEMORY_BYTES_MAX
+"""The limit of all senders together: enough for a client, a pool, and the other hosts."""
 
 DEPTH_MAX: Final = 200
 """Lists and maps inside each other, in any value of a user. That is twice MongoDB's limit. Readers

@@ -8,6 +8,7 @@ import signal
 import subprocess
 import sys
 import threading
+import time
 from concurrent.futures import CancelledError, wait
 
 import numpy as np
@@ -343,7 +344,9 @@ def test_with_a_full_disk_only_the_value_that_exceeds_the_memory_fails(nodes, po
         for future in (pool.submit(len, bytes(70 * 2**20)), pool.submit(bytes, 70 * 2**20)):
             with pytest.raises(library.MusterError, match=r"70(\.0)? MiB, and n1 has 0 bytes"):
                 future.result()
-        assert [*pool.map(len, (os.urandom(20 * MB) for _ in range(8)))] == [20 * MB] * 8
+        values = [os.urandom(20 * MB) for _ in range(6)]  # they would fill the memory
+        futures = [pool.submit(lambda x: time.sleep(0.5) or x, value) for value in values]
+        assert all(each.result() == value for each, value in zip(futures, values, strict=True))
         assert pool.submit(bytes, 3 * MB).result() == bytes(3 * MB)
     finally:
         subprocess.run(["umount", "--lazy", directory], check=True)

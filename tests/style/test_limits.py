@@ -354,7 +354,8 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
             daemon("agents.process.open_streams:ENDED_BYTES_MAX"),
             protocol("agents.streams:RETENTION_S")],
         "disk space that blobs leave free": [limits.BLOB_RESERVE_BYTES],
-        "blobs in memory, on a host whose disk is full": [limits.BLOB_MEMORY_BYTES_MAX],
+        "blobs in memory, on a host whose disk is full": [
+            limits.BLOB_SENDER_MEMORY_BYTES_MAX, limits.BLOB_MEMORY_BYTES_MAX],
         "large values in transit in one process": [
             protocol("agents.chunk_store:HELD_BYTES_MAX") - 4 * 4096,
             protocol("agents.chunk_store:RETENTION_S")],

@@ -21,7 +21,11 @@ from muster.base import large_files
 from muster.blobs.space import Space, write_all
 from muster.blobs.writeback import FLUSH_AFTER_S, STEP_BYTES, flush_step, may_stay_dirty
 from muster.client._blob_channel import PIECE_BYTES, Channel, NoSpace
-from muster_protocol.limits import BLOB_MEMORY_BYTES_MAX
+from muster_protocol.access.rights import Rights
+from muster_protocol.limits import BLOB_MEMORY_BYTES_MAX, BLOB_SENDER_MEMORY_BYTES_MAX
+
+Sender = Rights | None
+"""A client's rights, which all processes of a program share, or None for the other hosts."""
 
 SPARE_BYTES_MAX: Final = 512 * 1024**2
 SPARE_S: Final = 1.0
@@ -134,10 +138,10 @@ class ScratchFiles:
         self._lock = threading.Lock()
         self._spare: dict[ScratchFile, float] = {}
         """With the time at which each is closed."""
-        self._memory_files: set[ScratchFile] = set()
+        self._memory_files: dict[ScratchFile, Sender] = {}
         """Those that the disk has refused."""
 
-    def take(self, size: int, *, leave: int) -> ScratchFile:
+    def take(self, size: int, sender: Sender, *, leave: int) -> ScratchFile:
         """`leave`: as in `Space.reserve`. Errors: NoSpace, OSError."""
         with self._lock:
             for file in reversed(self._spare):
@@ -152,7 +156,7 @@ class ScratchFiles:
         try:
             return self._on_disk(size, leave)
         except (NoSpace, OSError):
-            if (fallback := self._in_memory(size)) is None:
+            if (fallback := self._in_memory(size, sender)) is None:
                 raise
             return fallback
 
@@ -161,15 +165,19 @@ class ScratchFiles:
             self._space.reserve(file.fileno(), size, leave=leave)
             return ScratchFile(file.fileno(), size)
 
-    def _in_memory(self, size: int) -> ScratchFile | None:
-        """None if it would exceed the limit."""
+    def _in_memory(self, size: int, sender: Sender) -> ScratchFile | None:
+        """None if it would exceed a limit. Each sender has its own, because the arguments of a
+        pool's calls stay until their results have arrived, and so must not take all the memory."""
         with self._lock:
+            own = (file for file, other in self._memory_files.items() if other == sender)
+            if size + sum(each.size for each in own) > BLOB_SENDER_MEMORY_BYTES_MAX:
+                return None
             if size + sum(each.size for each in self._memory_files) > BLOB_MEMORY_BYTES_MAX:
                 return None
             with os.fdopen(os.memfd_create("blob"), "rb", buffering=0) as memory:
                 os.fchmod(memory.fileno(), 0o600)  # or a reader could open it again for writing
                 file = ScratchFile(memory.fileno(), size)
-            self._memory_files.add(file)
+            self._memory_files[file] = sender
             return file
 
     def give_back(self, file: ScratchFile) -> None:
@@ -177,7 +185,7 @@ class ScratchFiles:
         now = time.monotonic()
         if file in self._memory_files:
             with self._lock:
-                self._memory_files.remove(file)
+                del self._memory_files[file]
         elif file.written == file.size and not file.flushed and now < file.created_at + REUSE_S:
             with self._lock:
                 if file.size + sum(each.size for each in self._spare) <= SPARE_BYTES_MAX:

@@ -14,7 +14,7 @@ import threading
 import time
 
 from muster.blobs.peers import Peers
-from muster.blobs.scratch_files import SPARE_S, ScratchFile, ScratchFiles
+from muster.blobs.scratch_files import SPARE_S, ScratchFile, ScratchFiles, Sender
 from muster.blobs.session import Requests, Session
 from muster.blobs.space import Space
 from muster.client._blob_channel import BlobMissing, error_of, failure_of
@@ -61,7 +61,7 @@ class TransientBlobs:
         blob = _Blob(m.BlobRef(os.urandom(16).hex(), request.size, self._node, request.owner))
         with contextlib.ExitStack() as stack:
             self._use(blob, stack)
-            file = self._create(blob)
+            file = self._create(blob, session.rights)
             session.channel.send(m.Ready())
             file.receive(session.channel)
             blob.failure = None
@@ -121,7 +121,7 @@ class TransientBlobs:
                 raise BlobMissing("the transfer was given up, because nobody waited for it")
 
         try:
-            file = self._create(blob)
+            file = self._create(blob, None)
             with self._peers.connect(blob.ref.node) as peer:
                 peer.send(m.Pull(blob.ref))
                 peer.expect(m.Ready)
@@ -142,11 +142,12 @@ class TransientBlobs:
 
     # --- files --------------------------------------------------------------------------------
 
-    def _create(self, blob: _Blob) -> ScratchFile:
+    def _create(self, blob: _Blob, sender: Sender) -> ScratchFile:
         """Reserve the blob's file. A program must leave as much space as it has already, so its
         many values take half of the disk at most."""
         with self._lock:
-            blob.file = self._files.take(blob.ref.size, leave=self._bytes_of[_program(blob)])
+            leave = self._bytes_of[_program(blob)]
+            blob.file = self._files.take(blob.ref.size, sender, leave=leave)
             self._bytes_of[_program(blob)] += blob.ref.size
         return blob.file
 
