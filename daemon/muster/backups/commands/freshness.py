@@ -16,6 +16,9 @@ CHECK: Final = "backup"
 AGE_S_MAX: Final = 2 * 86_400.0
 """An older backup means that a nightly run is missing, however long one takes."""
 
+AHEAD_S_MAX: Final = 3_600.0
+"""Far more than the clocks of two working hosts differ."""
+
 
 def check_backup(directory: str | None, cluster: str, *, wall: float) -> Finding:
     """Whether a restore from this directory would get a recent and complete backup of the cluster.
@@ -35,6 +38,9 @@ def check_backup(directory: str | None, cluster: str, *, wall: float) -> Finding
     if not manifest.is_complete:
         how = f"muster backup check {quote(directory)} says what is missing"
         return warn(CHECK, f"{directory} has no complete backup", how)
+    if manifest.store.wall > wall + AHEAD_S_MAX:
+        what = f"{backup} is dated in the future, so a restore prefers it to newer backups"
+        return warn(CHECK, what, "check the clocks; if they are right, move that backup elsewhere")
     age_s = max(0.0, wall - manifest.store.wall)
     what = f"the newest complete backup, {backup}, is {rounded_duration(age_s)} old"
     return warn(CHECK, what, fix) if age_s > AGE_S_MAX else ok(CHECK, what)

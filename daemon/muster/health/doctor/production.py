@@ -94,7 +94,7 @@ def check_programs(listed: ProgramsResult) -> Iterator[Finding]:
         if row.program is not None and row.program.is_wanted and not row.program.task.once
     }
     if tied := [name for name, program in services.items() if _is_tied(program, listed)]:
-        fix = "allow a second host in --on and --label, and give each volume a replica"
+        fix = "allow two undrained hosts in --on and --label, and give each volume a replica"
         yield warn("placement", f"{', '.join(tied)} cannot fail over", fix)
     else:
         yield ok("placement", "the options of each service allow a second host")
@@ -118,7 +118,8 @@ def _is_tied(program: Program, listed: ProgramsResult) -> bool:
     allowed = [
         host
         for host in listed.hosts
-        if (not program.on or host.name in program.on)
+        if not host.is_drained
+        and (not program.on or host.name in program.on)
         and program.labels.items() <= host.labels.items()
     ]
     return len(allowed) < HOSTS_MIN

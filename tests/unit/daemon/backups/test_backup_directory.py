@@ -111,3 +111,9 @@ def test_the_doctor_wants_a_recent_and_complete_backup_of_this_cluster(tmp_path:
     (complete / m.MANIFEST).write_text("{")
     assert verdict(3) == "WARN"
     assert check_backup(None, "a", wall=0.0).verdict == "SKIP"
+
+
+def test_the_doctor_does_not_take_a_backup_from_the_future_for_a_recent_one(tmp_path: Path) -> None:
+    night(tmp_path, 400)
+    assert check_backup(str(tmp_path), "a", wall=30 * 86_400.0).verdict == "WARN"
+    assert check_backup(str(tmp_path), "a", wall=400 * 86_400.0 - 60).verdict == "OK"

@@ -64,6 +64,11 @@ def test_drained_hosts_do_not_count() -> None:
     assert [open_items(None, drained=n).get("workers") for n in (1, 2, 3)] == [None, "WARN", "WARN"]
 
 
+def test_a_service_cannot_fail_over_to_a_drained_host() -> None:
+    assert open_items(Program(task=PLAIN, on=("n1", "n2")), drained=1) == TIED
+    assert open_items(Program(task=PLAIN, on=("n2", "n3")), drained=1) == {}
+
+
 def test_two_voters_are_too_few() -> None:
     found = [production.check_voters(a_status(voters_total=n)).verdict for n in (2, 3)]
     assert found == ["WARN", "OK"]
