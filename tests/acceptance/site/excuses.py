@@ -23,6 +23,12 @@ START_S: Final = 60.0
 """Programs have to start as well, or a standby has to be promoted. All hosts share two cores."""
 THROUGHOUT: Final = math.inf
 """The outage lasts as long as its cause, and then for up to `START_S`."""
+DELAY_S_MAX: Final = 90.0
+"""A move or a failover may wait for the other part of its event, but no fault lasts longer."""
+REFUSAL_S: Final = 1.0
+"""A request that fails sooner was refused, or its connection broke. It has not waited."""
+REFUSALS_MAX: Final = 2
+"""A move of the address may break so many requests of one visitor."""
 RECENT_S: Final = 5.0
 """The records of this time before an event show where everything ran."""
 
@@ -44,6 +50,8 @@ class Excuse(NamedTuple):
     """The agents, the queue and the pool, which need the daemons and the store."""
     address: float = 0.0
     """All services, if the host with the address of the ingress was hit."""
+    is_planned: bool = False
+    """Requests must then wait for their stack, and not be refused."""
 
 
 _MOVE: Final = Excuse(
@@ -53,9 +61,15 @@ _MOVE: Final = Excuse(
     standby=BRIEF_S,
     agents=TAKEOVER_S,
     address=BRIEF_S,
+    is_planned=True,
 )
 _DEATH: Final = _MOVE._replace(
-    replica=TAKEOVER_S, primary=START_S, standby=TAKEOVER_S, agents=START_S, address=TAKEOVER_S
+    replica=TAKEOVER_S,
+    primary=START_S,
+    standby=TAKEOVER_S,
+    agents=START_S,
+    address=TAKEOVER_S,
+    is_planned=False,
 )
 _NO_WRITES: Final = Excuse(
     volume=THROUGHOUT, primary=THROUGHOUT, standby=TAKEOVER_S, agents=START_S
@@ -65,8 +79,8 @@ EXCUSES: Final = {
     "repeat": Excuse(),
     "backup": Excuse(),
     "rotate": Excuse(),
-    "deploy": Excuse(volume=START_S, single=START_S),
-    "sick": Excuse(volume=THROUGHOUT, single=THROUGHOUT),
+    "deploy": Excuse(volume=START_S, single=START_S, is_planned=True),
+    "sick": Excuse(volume=THROUGHOUT, single=THROUGHOUT, is_planned=True),
     "restore": Excuse(volume=THROUGHOUT, single=THROUGHOUT, agents=THROUGHOUT),
     "drain": _MOVE,
     "reboot": _MOVE,
@@ -83,6 +97,8 @@ EXCUSES: Final = {
 }
 AWAY: Final = ("reboot", "replace", "power", "partition")
 """With two of these, one host of three is left, which has to stop its programs."""
+HARMLESS: Final = ("repeat", "backup", "rotate", "daemons", "stalls", "firewalls", "pause")
+"""These would stop no process on a plain server, even if its requests fail."""
 
 
 class Outage(NamedTuple):
@@ -93,13 +109,15 @@ class Outage(NamedTuple):
     noticed: float
     ended: float
     error: str
+    refusals: int
 
 
 def unexcused_outages(records: Records) -> Iterator[str]:
-    """No request fails, unless an action or a fault excuses that."""
+    """No request fails and no stack stops, unless an action or a fault excuses that."""
+    yield from _needless_stops(records)
     used_s: dict[tuple[str, int], float] = collections.defaultdict(float)
     for outage in _outages(records):
-        earlier = [x for x in records.events if min(part.began for part in x) <= outage.noticed]
+        earlier = [x for x in records.events if _span(x)[0] <= outage.noticed]
         key = outage.service, len(earlier)
         allowed_s = max((_allowed_s(outage, x, records) for x in earlier), default=0.0)
         used_s[key] += outage.ended - outage.began  # so many short outages count as a long one
@@ -108,6 +126,19 @@ def unexcused_outages(records: Records) -> Iterator[str]:
                 f"{outage.service} was down from {clock(outage.began)} to {clock(outage.ended)}. "
                 f"That makes {used_s[key]:.1f} s, and {allowed_s:.0f} s are excused: {outage.error}"
             )
+
+
+def _needless_stops(records: Records) -> Iterator[str]:
+    for event in records.events:
+        if all(part.name in HARMLESS for part in event):
+            began, ended = _span(event)
+            for run in records.runs:
+                if began < run.ended < ended:
+                    yield f"{run.program} was stopped at {clock(run.ended)}"
+
+
+def _span(event: Sequence[Disturbance]) -> tuple[float, float]:
+    return min(part.began for part in event), max(part.ended for part in event)
 
 
 def _outages(records: Records) -> Iterator[Outage]:
@@ -119,12 +150,13 @@ def _outages(records: Records) -> Iterator[Outage]:
             if has_failed:
                 first, *others = series
                 ended = max(each.ended for each in (first, *others))
-                yield Outage(name, first.began, first.ended, ended, first.error)
+                refusals = sum(x.ended - x.began < REFUSAL_S for x in (first, *others))
+                yield Outage(name, first.began, first.ended, ended, first.error, refusals)
 
 
 def _allowed_s(outage: Outage, event: Sequence[Disturbance], records: Records) -> float:
     """The time for which an event excuses the service of this outage."""
-    began, ended = min(x.began for x in event), max(x.ended for x in event)
+    began, ended = _span(event)
     if outage.began > ended + TAKEOVER_S:
         return 0.0
     event_s = ended - began
@@ -135,8 +167,8 @@ def _allowed_s(outage: Outage, event: Sequence[Disturbance], records: Records) -
         return event_s + (START_S if longest_s else BRIEF_S)
     if longest_s == THROUGHOUT:
         return event_s + START_S
-    is_delayed = longest_s and len(event) > 1  # a failover or a move may wait for the other part
-    return longest_s + (event_s if is_delayed else 0.0)
+    is_delayed = longest_s and sum(any(EXCUSES[part.name]) for part in event) > 1
+    return longest_s + (min(event_s, DELAY_S_MAX) if is_delayed else 0.0)
 
 
 def _longest_s(outage: Outage, part: Disturbance, since: float, records: Records) -> float:
@@ -149,9 +181,10 @@ def _longest_s(outage: Outage, part: Disturbance, since: float, records: Records
     lengths = [excuse.address if any(x.has_address for x in hit) else 0.0]
     if service == "orders":
         lengths.append(excuse.primary if any(x.has_primary for x in hit) else excuse.standby)
+    is_refused = excuse.is_planned and outage.refusals > REFUSALS_MAX
     if service in AGENTS:
         lengths.append(excuse.agents)
-    elif part.program or hosts.intersection(part.hosts):
+    elif not is_refused and (part.program or hosts.intersection(part.hosts)):
         lengths.append(
             {"orders": excuse.single, "front": excuse.replica}.get(service, excuse.volume)
         )

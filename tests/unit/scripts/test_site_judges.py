@@ -127,6 +127,7 @@ ALL = "n2 n3 n4"
         ("wiki", {"disk": "n3", "disk:": "n4"}, 110, 111, False),
         ("wiki", {"power": "n3", "partition": "n4"}, 100, 230, True),
         ("wiki", {"power": "n2", "daemon": "n3"}, 100, 230, True),
+        ("wiki", {"backup": "n3", "power": "n2"}, 100, 190, False),
         ("wiki", {"deploy:wiki": ""}, 100, 110, True),
         ("wiki", {"deploy:shop": ""}, 100, 101, False),
         ("front", {"deploy:front": ""}, 100, 101, False),
@@ -154,6 +155,22 @@ def test_the_short_outages_of_one_event_add_up(failures, count):
         records.requests.append(Request("pool", "a", at, at + 1, {"node": "n3"}))
         records.requests.append(Request("pool", "b", at + 1, at + 2, error="no space"))
     assert len(list(unexcused_outages(records))) == count
+
+
+@pytest.mark.parametrize(("name", "count"), [("drain", 1), ("power", 0)])
+def test_a_planned_move_excuses_no_series_of_refusals(name, count):
+    refused = [Request("wiki", "b", at, at + 0.1, error="502") for at in range(11, 15)]
+    requests = [answered(9.0, node="n2"), *refused]
+    found = objections(requests=requests, events=[[Disturbance(name, 10, 60, ["n2"])]])
+    assert found == ["outage"] * count
+
+
+@pytest.mark.parametrize(
+    ("name", "ended", "count"), [("pause", 30, 1), ("pause", 70, 0), ("power", 30, 0)]
+)
+def test_a_harmless_event_stops_no_stack(name, ended, count):
+    events = [[Disturbance(name, 10, 60, ["n2"])]]
+    assert objections(runs=[Period("wiki", 0, ended)], events=events) == ["outage"] * count
 
 
 def test_each_action_and_fault_says_what_it_excuses():
