@@ -216,6 +216,10 @@ def _all_at_once(hosts: Sequence[Container]) -> None:
 
 
 def _last_downtime(host: Container) -> tuple[int, int]:
-    stopped = host.property("ActiveExitTimestampMonotonic")
-    back = host.property("ActiveEnterTimestampMonotonic")
-    return int(stopped), int(back)
+    """A time in which the daemon has certainly not voted. It votes again shortly before it tells
+    systemd that it is ready, so the second half of its start does not count."""
+    stopped, started, ready = (
+        int(host.property(f"{name}TimestampMonotonic"))
+        for name in ("ActiveExit", "ExecMainStart", "ActiveEnter")
+    )
+    return stopped, (started + ready) // 2
