@@ -241,7 +241,7 @@ class VolumeMetadata:
         for directory, path in zip(self.directories, self.paths, strict=True):
             if directory.exists():
                 os.utime(directory, (wall, wall))
-                directory.rename(path / (name + suffix))
+                _move_away(directory, path / (name + suffix))
                 sync_directory(path)
                 sync_directory(directory.parent)
 
@@ -304,6 +304,17 @@ class VolumeMetadata:
                 with contextlib.suppress(FileNotFoundError):  # an operator has just deleted it
                     found.append(SetAside(str(name / each.name), each.stat().st_mtime))
         return tuple(found)
+
+
+def _move_away(directory: Path, target: Path) -> None:
+    """An overlay file system cannot rename a directory of its image. Errors: OSError."""
+    try:
+        directory.rename(target)
+    except OSError as error:
+        if error.errno != errno.EXDEV:
+            raise
+        advice = "the file system cannot rename this directory, so move it away with mv"
+        raise OSError(errno.EXDEV, advice, str(directory)) from error
 
 
 def _newest(statuses: Iterable[os.stat_result]) -> float:

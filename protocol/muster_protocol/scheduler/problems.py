@@ -452,7 +452,7 @@ def _of_lost_changes(
     if stranded and not is_ingress(program.task):  # it orders a lost certificate again
         until, node, path = max(stranded)
         host = names.get(node, node[:8])
-        text = f"{host} keeps changes of {name} that no other host has, "
+        text = f"{host} keeps a copy of {name} with any changes that the other hosts lack, "
         if not _is_known_loss(origin, node, overview.data[name].hosts[node]):
             text = f"{host} keeps older data of {name}, and muster cannot tell whether the volume "
             text += "has all their changes, "

@@ -237,7 +237,8 @@ def _production_findings(
 ) -> Iterator[Finding]:
     status = replies.status
     if status is None:
-        yield warn("voters", "the production checklist needs a daemon", "systemctl start musterd")
+        fix = "systemctl start musterd; on a new host: muster init, or muster join"
+        yield warn("voters", "the production checklist needs a daemon", fix)
         yield from (skip(check, "no daemon answers") for check in production.PRODUCTION_CHECKS[1:])
         return
     yield production.check_voters(status)

@@ -39,7 +39,8 @@ def check_voters(status: StatusResult) -> Finding:
     if status.voters_total >= VOTERS_MIN:
         return ok("voters", f"the cluster has {status.voters_total} voters")
     what = f"the loss of one host can stop a cluster with fewer than {VOTERS_MIN} voters"
-    return warn("voters", what, "add hosts or a witness; muster raft shows who votes")
+    fix = "wait for hosts that have just joined (see muster raft), or add hosts or a witness"
+    return warn("voters", what, fix)
 
 
 def check_boot(*, has_worker: bool) -> Finding:

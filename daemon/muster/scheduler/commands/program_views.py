@@ -432,7 +432,7 @@ def planned(result: ApplyResult) -> list[Block]:
         *(line for step in result.programs if step.name not in same for line in _step(step)),
         *(f"remove {name}" for name in result.removed),
         *([f"unchanged: {', '.join(same)}"] if same else []),
-        *([f"not in the file: {', '.join(result.kept)}; see --prune"] if result.kept else []),
+        *([f"not in the file, and kept: {', '.join(result.kept)}"] if result.kept else []),
     ]
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import grp
 import os
 import pwd
@@ -411,3 +412,15 @@ def test_links_files_and_mount_points_are_refused(tmp_path):
     for path, why in (("link", "is a link"), ("file", "is a file"), ("/proc", "is a mount point")):
         with pytest.raises(LocalError, match=why):
             look(tmp_path / path)
+
+
+def test_a_directory_that_cannot_be_renamed_gets_advice_and_stays(tmp_path, monkeypatch):
+    def refuse(*_):
+        raise OSError(errno.EXDEV, "Invalid cross-device link")
+
+    (tmp_path / "wiki").mkdir()
+    (tmp_path / "wiki/page").write_text("kept")
+    monkeypatch.setattr(Path, "rename", refuse)
+    with pytest.raises(OSError, match=r"move it away with mv.*wiki"):
+        VolumeMetadata(tmp_path / "wiki").retire()
+    assert (tmp_path / "wiki/page").read_text() == "kept"

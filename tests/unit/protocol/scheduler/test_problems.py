@@ -350,7 +350,8 @@ def test_the_newest_lost_changes_are_reported_and_not_the_files_of_a_package() -
     hosts = {n3: HostData("wiki", aside=(default, old)), n2: HostData("wiki", aside=(new,))}
     ((severity, text, _),) = of_data(here, DataView(hosts=hosts))
     assert severity == "warning"
-    assert text.startswith("n2 keeps changes of wiki that no other host has, until 2027-01-15 ")
+    copy = "n2 keeps a copy of wiki with any changes that the other hosts lack"
+    assert text.startswith(f"{copy}, until 2027-01-15 ")
     assert text.endswith(": /srv/.wiki.muster/aside-2 (the newest of 2: muster data wiki)")
 
 
@@ -372,7 +373,7 @@ def test_a_host_that_returns_with_lost_changes_is_reported_before_they_are_set_a
         here, DataView(hosts={n2: HostData("wiki", VolumeVersion(7, LIVE), NOON)})
     )
     times = [f"{datetime.fromtimestamp(each):%Y-%m-%d %H:%M:%S}" for each in (since, NOON)]
-    assert text.endswith(f"other host has, from {times[0]} until {times[1]}: /srv/wiki")
+    assert text.endswith(f"other hosts lack, from {times[0]} until {times[1]}: /srv/wiki")
     assert of_data(here, DataView(hosts={n2: HostData("wiki", VolumeVersion(7, 5), NOON)})) == []
     after_power_cut = DataView(hosts={n2: HostData("wiki", VolumeVersion(7, LIVE), since - 60)})
     ((_, text, _),) = of_data(runs(node=HOST, origin=replace(origin, until=NOON)), after_power_cut)
@@ -459,7 +460,7 @@ def test_no_loss_is_claimed_for_data_from_before_the_known_history() -> None:
     for data, expected in (
         (HostData("wiki", VolumeVersion(5, LIVE), NOON), "cannot tell"),
         (HostData("wiki", VolumeVersion(8, 1), aside=(SetAside("/a", NOON),)), "cannot tell"),
-        (HostData("wiki", VolumeVersion(7, LIVE), NOON), "that no other host has"),
+        (HostData("wiki", VolumeVersion(7, LIVE), NOON), "that the other hosts lack"),
     ):
         ((_, text, _),) = of_data(here, DataView(hosts={NodeId("2" * 32): data}))
         assert expected in text

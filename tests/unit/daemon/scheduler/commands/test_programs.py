@@ -788,7 +788,7 @@ def test_a_file_declares_many_programs(
     assert plan == [
         "create web: serve 'two words'",
         "create db: serve db",
-        "not in the file: old; see --prune",
+        "not in the file, and kept: old",
     ]
     hosts = {
         process.copy: cluster.cluster.names[host.node]
