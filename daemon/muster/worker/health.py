@@ -35,26 +35,32 @@ async def watch(
     clock: Clock,
     run_command: RunCommand,
     report_health: Callable[[str, bool], None],
+    has_disk_hung: Callable[[], Awaitable[bool]],
 ) -> None:
     """Check a program that has just started. `report_health` gets each new result, "" if it works,
-    and whether the program may keep running. If it may not, this ends."""
+    and whether the program may keep running. If it may not, this ends.
+
+    `has_disk_hung` waits for the host's disk. A check that has failed because it hung does not
+    count: `podman exec` needs that disk even if the program does not, and so would a restart.
+    """
     began = clock.now()
     failures = 0
     has_worked = False
     reported = None
     while True:
         reason = await try_once(health, clock, run_command)
-        if not reason:
-            failures = 0
-            has_worked = True
-        elif has_worked or clock.now() - began >= health.start_period_s:
-            failures += 1
-        if failures >= health.failures:
-            report_health(f"its health check failed {failures} times: {reason}", False)
-            return
         if reason != reported:
             report_health(reason, True)
             reported = reason
+        is_due = has_worked or clock.now() - began >= health.start_period_s
+        if not reason:
+            failures = 0
+            has_worked = True
+        elif is_due and not await has_disk_hung():
+            failures += 1
+            if failures >= health.failures:
+                report_health(f"its health check failed {failures} times: {reason}", False)
+                return
         interval_s = health.every_s if has_worked else min(STARTUP_INTERVAL_S, health.every_s)
         await clock.sleep(max(INTERVAL_S_MIN, interval_s))
 

@@ -19,6 +19,7 @@ from muster.worker.containers.podman import Podman
 from muster.worker.groups.group import Group
 from muster.worker.groups.member import Member
 from muster.worker.groups.parents import Parent
+from muster.worker.host.disk_probe import DiskProbe
 from muster.worker.host.held_addresses import HeldAddresses
 from muster.worker.host.host_command import Commands, ProcessSpec
 from muster.worker.host.processes import Processes, RunningCommand
@@ -43,6 +44,7 @@ class Runner(msgspec.Struct, eq=False):
     processes: Processes
     podman: Podman
     held_addresses: HeldAddresses
+    disk: DiskProbe
     _starting: trio.Lock = msgspec.field(default_factory=trio.Lock)
     """One start per iteration of the event loop: after the death of a host, a thousand may be due,
     and meanwhile the lease must be renewed."""
@@ -122,6 +124,7 @@ class Runner(msgspec.Struct, eq=False):
                             clock=self.clock,
                             run_command=run_command,
                             report_health=report_health,
+                            has_disk_hung=self.disk.has_hung,
                         )
                     await trio.sleep_forever()
 

@@ -39,6 +39,7 @@ from muster.worker.groups.group_setup import GroupSetup
 from muster.worker.host.addresses import Addresses
 from muster.worker.host.cgroups import Cgroups
 from muster.worker.host.config_files import ConfigFiles
+from muster.worker.host.disk_probe import DiskProbe
 from muster.worker.host.firewall import Firewall
 from muster.worker.host.gpus import Gpus
 from muster.worker.host.held_addresses import HeldAddresses
@@ -130,6 +131,7 @@ class Worker:
         self._updates: dict[int, ReplaceMembers] = {}
         """The newest order of each group that has not got it yet, by its epoch."""
         self._finished = trio.Event()
+        self._disk = DiskProbe(Path(section.state_dir), self.clock)
         output = Path(section.state_dir) / "output"
         self.logs = Logs(output, clock=clock, offload=self._offload, logger=logger)
         self.addresses = Addresses()
@@ -190,7 +192,12 @@ class Worker:
 
     def _new_drivers(self) -> Drivers:
         runner = Runner(
-            self.clock, self.commands, self.processes, self._podman, self._held_addresses
+            self.clock,
+            self.commands,
+            self.processes,
+            self._podman,
+            self._held_addresses,
+            self._disk,
         )
         return Drivers(
             section=lambda: self._admission.section,

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import itertools
+import os
 from collections.abc import Callable, Iterator
 from functools import partial
 
@@ -12,10 +14,15 @@ from trio.testing import MockClock
 from muster import __version__
 from muster.base.world import TrioClock
 from muster.worker.health import watch
+from muster.worker.host.disk_probe import DiskProbe
 from muster.worker.instances import CannotStart
 from muster_protocol.programs.records import START_GRACE_S, Health
 
 COMMAND = Health(command=("check",), every_s=10.0, failures=3)
+
+
+async def sound_disk() -> bool:
+    return False
 
 
 async def reported(health: Health, answers: Iterator[tuple[int, str]]) -> list[tuple[float, str]]:
@@ -35,7 +42,13 @@ async def reported(health: Health, answers: Iterator[tuple[int, str]]) -> list[t
     began = clock.now()
     with trio.CancelScope() as scope:
         report_health = lambda why, _: results.append((clock.now() - began, why))  # noqa: E731
-        await watch(health, clock=clock, run_command=run_command, report_health=report_health)
+        await watch(
+            health,
+            clock=clock,
+            run_command=run_command,
+            report_health=report_health,
+            has_disk_hung=sound_disk,
+        )
     return results
 
 
@@ -84,9 +97,37 @@ async def test_a_check_that_cannot_run_counts_as_a_failure(autojump_clock: MockC
 
     results: list[tuple[str, bool]] = []
     report_health = lambda why, may_go_on: results.append((why, may_go_on))  # noqa: E731
-    await watch(COMMAND, clock=TrioClock(), run_command=run_command, report_health=report_health)
+    await watch(
+        COMMAND,
+        clock=TrioClock(),
+        run_command=run_command,
+        report_health=report_health,
+        has_disk_hung=sound_disk,
+    )
     why = "check did not end within 5 s"
     assert results == [(why, True), (f"its health check failed 3 times: {why}", False)]
+
+
+@pytest.mark.parametrize(("sync_s", "checks"), [(0.0, 4), (4.0, 4), (60.0, 6)])
+async def test_a_failure_does_not_count_while_the_disk_hangs(
+    autojump_clock, monkeypatch, tmp_path, sync_s, checks
+):
+    """The first two writes take `sync_s`. Only the first check passes."""
+    delays = iter([sync_s, sync_s])
+    monkeypatch.setattr(os, "fsync", lambda _: trio.from_thread.run(trio.sleep, next(delays, 0)))
+    counter = itertools.count()
+
+    async def run_command(_argv, _timeout_s):
+        return min(1, next(counter)), ""
+
+    await watch(
+        COMMAND,
+        clock=TrioClock(),
+        run_command=run_command,
+        report_health=lambda *_: None,
+        has_disk_hung=DiskProbe(tmp_path, TrioClock()).has_hung,
+    )
+    assert next(counter) == checks
 
 
 # --- targets --------------------------------------------------------------------------------------
@@ -120,6 +161,7 @@ async def first_judgement(target: str, within_s: float = 30.0) -> str:
                 clock=Impatient(),
                 run_command=None,
                 report_health=lambda why, _: send.send_nowait(why),
+                has_disk_hung=sound_disk,
             )
         )
         result = await receive.receive()
