@@ -181,6 +181,25 @@ async def test_an_evicted_volume_loses_no_write(part: str) -> None:
         assert volume.writes.bit_count() == len(site.workers.written["wiki"])
 
 
+@pytest.mark.parametrize("is_forgotten", [False, True])
+@seeded
+async def test_only_a_host_that_may_return_keeps_its_replica(is_forgotten: bool) -> None:
+    async with kept_site(size=5) as site:
+        home = site.leader
+        await site.run_with_volume("wiki", home)
+
+        def holders() -> list[SimNode]:
+            return [sim for sim in site.followers if "wiki" in site.workers.disks.get(sim.name, ())]
+
+        (receiver,) = holders()
+        await site.cluster.power_off(receiver)
+        await trio.sleep(30.0)
+        if is_forgotten:
+            await ask(home, "forget", node=receiver.name)
+        await trio.sleep(20.0)
+        assert len(holders()) == 1 + is_forgotten
+
+
 # --- pauses and long failover times ---------------------------------------------------------------
 
 

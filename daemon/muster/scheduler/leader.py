@@ -39,6 +39,7 @@ from muster_protocol.base import features
 from muster_protocol.base.wire.framing import Decoder, encode
 from muster_protocol.base.wire.hello import Purpose
 from muster_protocol.base.wire.keepers import KeeperReport
+from muster_protocol.base.wire.membership import MemberState
 from muster_protocol.effects import Effect, Emit, Notify
 from muster_protocol.errors import LocalError, Refused, RemoteError
 from muster_protocol.limits import FRAME_BYTES_MAX
@@ -367,7 +368,10 @@ class ProgramLeader(Agent):
         since = self._quorate_since
         if (observer := self._node.observer()) is not None:
             term.director.worker_sessions.observe(observer, stored.sessions, now)
-        steps = term.director.decide(stored, names, now=now, wall=wall, quorate_since=since)
+        left = [each.id for each in self._node.members() if each.state is MemberState.LEFT]
+        steps = term.director.decide(
+            stored, names, now=now, wall=wall, quorate_since=since, left=left
+        )
         if self._node.config.cluster.auto_rebalance:
             steps += term.director.rebalance(stored, names, now=now)
         self._pause_s = pause_s(len(stored.programs), each_s=DECISION_PAUSE_S)

@@ -13,7 +13,7 @@ work this way.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Final
 
 from msgspec.structs import replace
@@ -77,7 +77,7 @@ class Director:
         trials: Trials | None = None,
         images: Images | None = None,
     ) -> None:
-        """`boot_s`: as in `KnownData`."""
+        """`boot_s`: as in `KnownData`. `left`: the nodes that have left for good."""
         self.worker_sessions = WorkerSessions(now=now)
         self._replicas = Replicas(self.worker_sessions, boot_s=boot_s)
         self._trials = trials or Trials()
@@ -170,9 +170,10 @@ class Director:
         now: float,
         wall: float,
         quorate_since: float = 0.0,
+        left: Collection[NodeId] = (),
     ) -> list[PlannedChange]:
         """The next changes. The caller commits them all before it calls this again. `names`: of the
-        nodes. `quorate_since`: as in `KnownData`."""
+        nodes. `quorate_since`: as in `KnownData`. `left`: the nodes that have left for good."""
         changes = self._sessions(stored, now) + _ended_pause(stored, wall)
         if wall - self.outcome.wall - (now - self._decided) > CLOCK_SKEW_S:
             self._clock_jumped = now
@@ -184,7 +185,9 @@ class Director:
         hosts = self._survey.hosts(stored, names, self.outcome, pending)
         states = self._survey.states(pending, self._evictions.ended(stored, now=now))
         self._replicas.bind(pending, hosts)
-        changes += self._replicas.follow(names, quorate_since=quorate_since, now=now, wall=wall)
+        changes += self._replicas.follow(
+            names, left=left, quorate_since=quorate_since, now=now, wall=wall
+        )
         self._rebalancing.add_loads(hosts, now=now)
         may_assign = now - self._since >= NEW_LEADER_DELAY_S or self._is_failing_over(stored)
         shortages = self._shortages(stored, names, now) if may_assign else self.outcome.shortages

@@ -74,6 +74,7 @@ class Replicas:
     def __init__(self, sessions: WorkerSessions, *, boot_s: float) -> None:
         self._known = KnownData(boot_s=boot_s)
         """The facts that the decisions about all programs share."""
+        self._left: Collection[NodeId] = ()
         self._boot_began = 0.0
         """After a hold, the hosts' time to boot counts from here at the earliest."""
         self.orders: dict[int, DataOrder] = {}
@@ -113,10 +114,17 @@ class Replicas:
     # --- running programs -------------------------------------------------------------------
 
     def follow(
-        self, names: Mapping[NodeId, str], *, quorate_since: float, now: float, wall: float
+        self,
+        names: Mapping[NodeId, str],
+        *,
+        left: Collection[NodeId],
+        quorate_since: float,
+        now: float,
+        wall: float,
     ) -> list[PlannedChange]:
         """Begin a decision: choose who gets replicas of the running programs. Returns the changes
-        that store the newest replicas."""
+        that store the newest replicas. `left`: the nodes that have left the cluster."""
+        self._left = left
         if self._stored.is_held:
             self._boot_began = wall - max(0.0, self._known.boot_s - RESUME_REPORT_TIMEOUT_S)
         self._known = replace(
@@ -236,6 +244,7 @@ class Replicas:
             receivers.is_urgent = True
             receivers.chosen = -math.inf
         if now - receivers.chosen >= CHOOSE_INTERVAL_S:
+            receivers.to = tuple(filter(self._may_return, receivers.to))
             choices = for_replicas(hosts.evaluate(name, program, instead=node))
             choices = [each for each in choices if each.node not in ("", node)]
             choices = [
@@ -264,6 +273,12 @@ class Replicas:
         # The program would stay down until every other receiver has caught up, too.
         to = more if needs_precopy and more else (*receivers.to, *more)
         return tuple(dict.fromkeys(each for each in to if each != node))
+
+    def _may_return(self, node: NodeId) -> bool:
+        """Whether a host is there or could boot: it has neither left, nor been replaced."""
+        hosts = self._hosts
+        present = (hosts.name(each) for each in self._known.members if each in hosts)
+        return node in hosts or not (node in self._left or hosts.name(node) in present)
 
     # --- programs that should start, or move ------------------------------------------------
 

@@ -154,7 +154,8 @@ class Trial:
             views = self._hosts[0].run(commands, code=None)
             has_standbys = " synchronous " in views and " streaming " in views
             has_workers = views.count("could run here") == len(newest)
-            return has_standbys and has_workers and "not protected" not in views
+            has_replicas = "not protected" not in views and "no connection" not in views
+            return has_standbys and has_workers and has_replicas
 
         self._until_all_answer(time.time())
         self._until(is_ready, "the site is not healthy and protected")
