@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import collections
+import itertools
 import os
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -56,6 +60,10 @@ if TYPE_CHECKING:
     import argparse
 
 KEPT_ASIDE: Final = "any files that hosts still had are kept aside: see muster data {name}"
+
+BATCH_BYTES_MAX: Final = TRANSACTION_BYTES_MAX * 3 // 4
+BATCHES_IN_FLIGHT: Final = 4
+"""Each waits for three round trips through the leader, and a gigabyte has thousands of them."""
 
 
 class RestoredResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -214,11 +222,19 @@ class _Restore:
 
     def send_states(self, name: str) -> None:
         """Store the states and the entries of a program's agents."""
-        send = self._context.client.admin.restore_states
-        for batch in self._batches(STATES, name):
-            send(name, backup=self.backup_id, states=batch, entries={})
-        for batch in self._batches(ENTRIES, name):
-            send(name, backup=self.backup_id, states={}, entries=batch)
+        send = partial(self._context.client.admin.restore_states, name, backup=self.backup_id)
+        requests = itertools.chain(
+            (partial(send, states=batch, entries={}) for batch in self._batches(STATES, name)),
+            (partial(send, states={}, entries=batch) for batch in self._batches(ENTRIES, name)),
+        )
+        with ThreadPoolExecutor(BATCHES_IN_FLIGHT) as pool:
+            sent = collections.deque(
+                map(pool.submit, itertools.islice(requests, BATCHES_IN_FLIGHT))
+            )
+            while sent:
+                sent.popleft().result()
+                if request := next(requests, None):
+                    sent.append(pool.submit(request))
 
     def _batches(self, prefix: str, name: str) -> Iterator[dict[str, bytes]]:
         """A program's records below a prefix, in groups that fit one transaction."""
@@ -228,13 +244,14 @@ class _Restore:
             key = item.key.removeprefix(prefix)
             if not item.key.startswith(prefix) or program_of_key(key) != name:
                 continue
-            batch[key] = item.value
-            size_bytes += len(key.encode()) + len(item.value)
-            # The next value may fill half of a transaction.
-            if len(batch) == TRANSACTION_MAX - 1 or size_bytes > TRANSACTION_BYTES_MAX // 4:
+            item_bytes = len(key.encode()) + len(item.value)
+            is_full = len(batch) == TRANSACTION_MAX - 1 or size_bytes + item_bytes > BATCH_BYTES_MAX
+            if batch and is_full:
                 yield batch
                 batch = {}
                 size_bytes = 0
+            batch[key] = item.value
+            size_bytes += item_bytes
         if batch:
             yield batch
 
