@@ -264,7 +264,12 @@ class Evictions:
         if data is None or data.is_changed or data.mark.term != entry.revision:
             return False
         age_s = decision.wall - data.wall
-        if self._sessions.is_hanging(entry.record.session):
+        session = entry.record.session
+        if self._sessions.is_hanging(session):
+            renews = self._sessions.unanswered_s(session, decision.now) < OVERDUE_AFTER_S
+            if renews and ingress.is_ingress(program.task):
+                # It serves without a disk, but all sites would wait for its final snapshot.
+                return age_s <= 2 * program.data.every_s
             stop_s = program.task.stop_within_s + STOP_MARGIN_S + HANGING_SNAPSHOT_TIMEOUT_S
             return age_s + stop_s + REPLICA_SLACK_S <= program.data.max_loss_s
         return data.mark.number == LIVE or age_s <= program.data.every_s + REPLICA_SLACK_S

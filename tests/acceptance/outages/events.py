@@ -150,6 +150,15 @@ def broken_host(fault: Fault, cluster: Cluster, _seconds: float) -> None:
     fault.end(host)
 
 
+def stalled_ingress(cluster: Cluster, seconds: float) -> None:
+    """Both disks of its host stall, so it could send no final snapshot."""
+    cluster.arrange()
+    cluster.begin()
+    cluster.ingress.disk.stall()
+    STALLED.hit([cluster.ingress], seconds)
+    cluster.ingress.disk.release()
+
+
 class Event(NamedTuple):
     """`full_s`, `short_s`: how long the fault lasts in each form; 0 if its effect ends it."""
 
@@ -166,6 +175,7 @@ EVENTS: Final = {
     "stalled-all": Event(partial(disks, STALLED, "all"), 120),
     "stalled-with-leader": Event(partial(disks, STALLED, "leader"), 120),
     "stalled-followers": Event(partial(disks, STALLED, "followers"), 120, EVICTION_S),
+    "stalled-ingress": Event(stalled_ingress, 120, EVICTION_S),
     "full-all": Event(partial(disks, FULL, "all"), 120),
     "full-with-leader": Event(partial(disks, FULL, "leader"), 120, EVICTION_S),
     "full-followers": Event(partial(disks, FULL, "followers"), 120),

@@ -40,6 +40,7 @@ class Host(hosts.Host):
         self.mount()
 
     def release_disk(self) -> None:
+        super().release_disk()
         self.state.release()
 
     def close(self) -> None:
