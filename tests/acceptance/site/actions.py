@@ -18,8 +18,8 @@ from acceptance.site.records import Period, Records, Release
 from systemd.containers import Failed
 from systemd.journey import SECRET, expect
 
-COMMAND_TIMEOUT_S: Final = 900.0
-"""On saturated cores, a backup of 150,000 files takes up to ten minutes."""
+COMMAND_TIMEOUT_S: Final = 1800.0
+"""On saturated cores, a backup, an import or a restore takes up to a quarter of an hour."""
 RETRY_INTERVAL_S: Final = 3.0
 ENABLE_INGRESS: Final = f"muster ingress enable --address {INGRESS}/24 --internal '*'"
 FOUNDATIONS: Final = (

@@ -41,6 +41,8 @@ def _partners(name: str) -> list[str]:
     """The faults that can meet this action or fault. The two never hit the same host."""
     if name in FAULTS and FAULTS[name].is_everywhere:
         return []
+    if name == "rotate":  # it would start the daemons again
+        return [each for each in FAULTS if each != "daemons"]
     hits_a_host = name in (*FAULTS, "reboot", "replace")
     return [each for each, fault in FAULTS.items() if not (hits_a_host and fault.is_everywhere)]
 
