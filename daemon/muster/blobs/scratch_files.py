@@ -17,7 +17,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from muster.base import large_files
+from muster.base import large_files, linux
 from muster.blobs.space import Space, write_all
 from muster.blobs.writeback import FLUSH_AFTER_S, STEP_BYTES, flush_step, may_stay_dirty
 from muster.client._blob_channel import PIECE_BYTES, Channel, NoSpace
@@ -174,7 +174,7 @@ class ScratchFiles:
                 return None
             if size + sum(each.size for each in self._memory_files) > BLOB_MEMORY_BYTES_MAX:
                 return None
-            with os.fdopen(os.memfd_create("blob"), "rb", buffering=0) as memory:
+            with os.fdopen(linux.memfd_create("blob"), "rb", buffering=0) as memory:
                 os.fchmod(memory.fileno(), 0o600)  # or a reader could open it again for writing
                 file = ScratchFile(memory.fileno(), size)
             self._memory_files[file] = sender
