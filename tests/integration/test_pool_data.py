@@ -345,6 +345,7 @@ def test_with_a_full_disk_only_the_value_that_exceeds_the_memory_fails(nodes, po
             with pytest.raises(library.MusterError, match=r"70(\.0)? MiB, and n1 has 0 bytes"):
                 future.result()
         values = [os.urandom(20 * MB) for _ in range(6)]  # they would fill the memory
+        # Each call sleeps, so that the arguments fill the memory before the first result needs it.
         futures = [pool.submit(lambda x: time.sleep(0.5) or x, value) for value in values]
         assert all(each.result() == value for each, value in zip(futures, values, strict=True))
         assert pool.submit(bytes, 3 * MB).result() == bytes(3 * MB)
