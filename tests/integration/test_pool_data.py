@@ -145,6 +145,8 @@ def nodes(tmp_path_factory):
         options = "--name pool --processes 1 --on n2,n3 --may use:nothing --stop-after 60s"
         muster(with_workers(cluster), "run", "--pool", project, *options.split())
         yield cluster.nodes
+        # If the daemons stopped with it, the pool would not learn that its last result was fetched.
+        muster(cluster.nodes[0], "stop", "pool")
 
 
 @pytest.fixture

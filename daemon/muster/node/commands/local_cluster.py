@@ -430,8 +430,9 @@ class LocalCluster:
         for node in self.nodes:
             node.start()
 
-    def close(self) -> None:
-        """End every process that was started here, and unmount the images of volumes."""
+    def close(self, timeout_s: float = STOP_TIMEOUT_S) -> None:
+        """End every process that was started here, and unmount the images of volumes. Errors:
+        LocalError, after all that, if a worker had to be killed after `timeout_s`."""
         for node in self.nodes:
             if node.worker is not None:
                 node.worker.terminate()
@@ -441,15 +442,25 @@ class LocalCluster:
             if node.is_running:
                 node.signal(signal.SIGCONT)
                 node.signal(signal.SIGTERM)
+        killed = []
         for node in self.nodes:
             if node.process is not None:
                 with contextlib.suppress(subprocess.TimeoutExpired):
                     node.wait(5.0)
             if node.worker is not None:
-                node.worker.wait(STOP_TIMEOUT_S)
+                try:
+                    node.worker.wait(timeout_s)
+                except subprocess.TimeoutExpired:
+                    node.kill_host()
+                    killed.append(node.name)
             node.release_images()
         for node in self.nodes:
             node.kill_keeper()
+        if killed:
+            raise LocalError(
+                f"the programs on {', '.join(killed)} did not stop in {timeout_s:g} s, and were "
+                "killed; `muster stop` gives a program all of its --stop-after"
+            )
 
     def running(self) -> list[LocalNode]:
         return [node for node in self.nodes if node.is_running]

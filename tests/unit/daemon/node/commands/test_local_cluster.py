@@ -1,4 +1,4 @@
-"""The configuration files of a local cluster."""
+"""The configuration files and the processes of a local cluster."""
 
 from __future__ import annotations
 
@@ -7,10 +7,12 @@ from pathlib import Path
 import psutil
 import pytest
 
+from integration.conftest import fresh_network
 from muster.base.config.load import ConfigHost, load_config
 from muster.base.files import DiskFiles
 from muster.node.commands.local_cluster import LocalCluster, wait_for
 from muster_protocol.errors import LocalError
+from testkit import daemons
 from testkit.commandline import muster
 
 
@@ -45,6 +47,19 @@ def test_a_daemon_that_gives_up_is_named_with_its_reason(tmp_path: Path) -> None
         one.start()
         with pytest.raises(LocalError, match=r"n1 has ended: .*127\.0\.0\.300"):
             one.wait_for_leader()
+
+
+@pytest.mark.slow
+def test_a_program_that_stops_slowly_leaves_no_process_behind(tmp_path: Path) -> None:
+    ready = tmp_path / "ready"
+    with LocalCluster(tmp_path, 1, network=fresh_network()) as cluster:
+        node = daemons.with_workers(cluster)
+        command = "sh", "-c", f"trap '' TERM; touch {ready}; sleep 300"
+        daemons.muster(node, "run", "--name", "slow", "--stop-after", "5m", "--", *command)
+        wait_for(ready.exists, daemons.IN_TIME_S, "it does not start")
+        with pytest.raises(LocalError, match="on n1 did not stop in 1 s"):
+            cluster.close(timeout_s=1)
+        assert None not in [each.poll() for each in (node.process, node.worker, node.keeper)]
 
 
 def test_a_node_keeps_its_socket_when_another_one_is_exported_for_the_client(
