@@ -20,7 +20,7 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
-from systemd.builds import ROOT, build_packages
+from systemd.builds import current_packages
 from systemd.parts import DEFAULT, PARTS
 from systemd.report import Report
 from systemd.runner import NAMESPACES, passes, run_inside
@@ -54,7 +54,7 @@ def main() -> int:
     with tempfile.TemporaryDirectory(prefix="run-", dir=cache_directory()) as directory:
         debs = Path(directory)
         if revisions := REVISIONS[: max(PARTS[name].revisions for name in args.only)]:
-            Report().step("make deb", lambda: build_packages(ROOT, debs, *revisions))
+            Report().step("make deb", lambda: current_packages(debs, *revisions))
         failed = [name for name in args.only if not _passes(name, debs)]
     print(f"FAILED: {' '.join(failed)}" if failed else "ok: all checks passed")
     return 1 if failed else 0

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import fcntl
 import hashlib
 import os
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -24,6 +26,33 @@ def build_packages(source: Path, out: Path, *revisions: str) -> str:
     environ = {**os.environ, **QUICK, "PYTHONPATH": path}
     subprocess.run(command, check=True, stdout=subprocess.DEVNULL, env=environ)
     return ", ".join(sorted(path.name for path in out.glob("*.deb")))
+
+
+def current_packages(out: Path, *revisions: str, root: Path = ROOT) -> str:
+    """Put the packages of this checkout into `out`, and return their names. Thirty checks of a
+    release need them, so `build/` keeps those of the last commit. Uncommitted work is not kept."""
+
+    def git(*arguments: str) -> str:
+        return subprocess.check_output(["git", *arguments], cwd=root, text=True).strip()
+
+    def clean_commit() -> str:
+        changes = git("status", "--porcelain", "--untracked-files=normal")
+        return "" if changes else git("rev-parse", "HEAD")
+
+    if not (root / ".git").exists() or not (commit := clean_commit()):
+        return build_packages(root, out, *revisions)
+    cache = root / "build/test-packages" / "-".join(revisions)
+    cache.mkdir(parents=True, exist_ok=True)
+    packages, stamp = cache / "packages", cache / "commit"
+    with stamp.open("a") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if stamp.read_text() != commit:
+            stamp.write_text("")
+            shutil.rmtree(packages, ignore_errors=True)
+            build_packages(root, packages, *revisions)
+            if clean_commit() == commit:
+                stamp.write_text(commit)
+        return ", ".join(Path(shutil.copy(x, out)).name for x in sorted(packages.glob("*.deb")))
 
 
 def released_package(version: str) -> Path:

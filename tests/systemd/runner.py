@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from muster_protocol.errors import LocalError
-from systemd.builds import ROOT, build_packages
+from systemd.builds import current_packages
 from systemd.containers import Container, Failed, prepare, remove_groups
 from systemd.parts import Part
 from systemd.report import Report
@@ -51,7 +51,7 @@ def build_and_run(part: Part, module: str) -> int:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))  # so clean-up runs
     cache_directory().mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="run-", dir=cache_directory()) as directory:
-        Report().step("make deb", lambda: build_packages(ROOT, Path(directory), "1"))
+        Report().step("make deb", lambda: current_packages(Path(directory), "1"))
         return 0 if passes(part, Path(directory), module, *sys.argv[1:]) else 1
 
 

@@ -31,7 +31,7 @@ from acceptance.outages.events import EVENTS
 from acceptance.outages.hosts import Host
 from acceptance.outages.judge import objections
 from acceptance.site.hosts import PACKAGES
-from systemd.builds import ROOT, build_packages
+from systemd.builds import current_packages
 from systemd.containers import join_bridge
 from systemd.debian_images import programs_tree
 from systemd.parts import Part
@@ -207,7 +207,7 @@ def main() -> int:
     cases = selected(args)
     with tempfile.TemporaryDirectory(prefix="run-", dir=cache_directory()) as name:
         directory = Path(name)
-        step("make deb", lambda: build_packages(ROOT, directory, "1"))
+        step("make deb", lambda: current_packages(directory, "1"))
         is_complete = run_clusters(part, directory, min(args.clusters, len(cases)))
         return 0 if print_table(cases, directory) and is_complete else 1
 

@@ -26,7 +26,7 @@ from acceptance.catalog import require
 from acceptance.postgres import comparison, faults, operations
 from acceptance.postgres.cluster import Cluster
 from acceptance.site.hosts import PACKAGES, Host
-from systemd.builds import ROOT, build_packages
+from systemd.builds import current_packages
 from systemd.containers import join_bridge
 from systemd.debian_images import programs_tree
 from systemd.parts import Part
@@ -206,7 +206,7 @@ def main() -> int:
     step(f"the Debian trees, for --seed {args.seed}", lambda: (part.tree(), programs_tree()))
     with tempfile.TemporaryDirectory(prefix="run-", dir=cache_directory()) as name:
         directory = Path(name)
-        step("make deb", lambda: build_packages(ROOT, directory, "1"))
+        step("make deb", lambda: current_packages(directory, "1"))
         if "newest" in patronis:
             step("download the newest Patroni", lambda: download_patroni(directory))
         for wave in WAVES:
