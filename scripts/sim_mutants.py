@@ -36,8 +36,8 @@ def hunt(patch: Path) -> tuple[int, str]:
     with tempfile.TemporaryDirectory(prefix="muster-mutant-") as directory:
         tree = Path(directory)
         for source in SOURCES:
-            ignored = shutil.ignore_patterns("__pycache__")
-            shutil.copytree(ROOT / source, tree / source, ignore=ignored)
+            # The copies keep their times, so Python compiles only the patched files again.
+            shutil.copytree(ROOT / source, tree / source)
         shutil.copy(ROOT / "pyproject.toml", tree)
         subprocess.run(["git", "apply", str(patch)], cwd=tree, check=True)
         if test := header.get("Test"):
