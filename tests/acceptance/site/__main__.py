@@ -76,14 +76,26 @@ def site(report: Report, hosts: Sequence[Host], package: Path, args: argparse.Na
         if args.plant:
             step(f"the judge `{args.plant}` objects", lambda: expose(trial, args.plant))
             return
+        violations = list[str]()
         for event in events(args):
-            step("+".join(event), functools.partial(trial.happen, event))
+            step("+".join(event), functools.partial(endure, trial, event, violations))
         step(f"the verdict on seed {args.seed}", trial.finish)
+        expect(not violations, "\n".join(violations))
     except (Failed, LocalError, OSError, subprocess.SubprocessError):
         print(f"the records are in {keep_records(trial, hosts)}", flush=True)
         raise
     finally:
         trial.close()
+
+
+def endure(trial: Trial, event: schedule.Event, violations: list[str]) -> str:
+    """Let an event happen, and add to `violations`. The run goes on, because its set-up is long."""
+    try:
+        return trial.happen(event)
+    except Objection as objection:
+        new = [line for line in objection.lines if line not in violations]
+        violations += new
+        return "\n".join(["FAILED", *new]) if new else "no further violation"
 
 
 def expose(trial: Trial, judge: str) -> str:

@@ -7,6 +7,7 @@ import json
 import math
 import random
 import ssl
+import subprocess
 import time
 import uuid
 from collections.abc import Callable, Sequence
@@ -52,6 +53,7 @@ class Objection(Failed):
         lines = [f"{judge}: {line}" for judge, found in violations.items() for line in found[:10]]
         super().__init__("\n".join([f"{sum(map(len, violations.values()))} violations", *lines]))
         self.judges = set(violations)
+        self.lines = lines
 
 
 class Trial:
@@ -276,7 +278,12 @@ class Trial:
         lines = [f"{clock(x.ended)} {x.service}: {x.error}" for x in failures.values()]
         host = next((each for each in self._hosts if each.is_up), self._hosts[0])
         views = [*VIEWS, *(f"explain {name}" for name in (*SERVICES, "ingress"))]
-        return "\n".join([*lines, host.run("; ".join(f"muster {x}" for x in views), code=None)])
+        try:
+            for view in views:
+                lines.append(host.run(f"muster {view}", code=None))
+        except (Failed, OSError, subprocess.SubprocessError) as error:
+            lines.append(str(error))  # it must not hide the failure itself
+        return "\n".join(lines)
 
 
 def _lines(path: Path) -> list[str]:
