@@ -26,6 +26,9 @@ if TYPE_CHECKING:
 GRACE_S: Final = 15.0
 """A new problem raises no alert for so long. A switchover and a restart take less."""
 
+NO_COMMITS: Final = "database"
+"""The kind of the problem of a database that is down."""
+
 Names = Mapping[NodeId, str]
 
 
@@ -116,12 +119,12 @@ def findings(
     if not database.generation and isinstance(reason := founding(database, hosts, reports), str):
         fix = f"bring its hosts back, use muster restore, or muster postgres recover {name}"
         fix = fix if database.has_begun or database.awaits_backup else f"muster explain {name}"
-        yield "database", Severity.ERROR, f"{subject} has no primary: {reason}", fix
+        yield NO_COMMITS, Severity.ERROR, f"{subject} has no primary: {reason}", fix
     elif not primary:
-        yield "database", Severity.ERROR, f"{subject} has no primary", logs
+        yield NO_COMMITS, Severity.ERROR, f"{subject} has no primary", logs
     elif "synchronous" not in standbys.values():
         text = f"{subject} has no synchronous standby: commits wait"
-        yield "database", Severity.ERROR, text, logs
+        yield NO_COMMITS, Severity.ERROR, text, logs
     elif late := [x for x in hosts if x != primary and standbys.get(x, "behind") == "behind"]:
         is_planned = set(late) <= set(_drained(overview, names))
         how = "is behind" if late[0] in reports else "is down"

@@ -2,7 +2,7 @@
 
 A service is down if none of its instances serves, if a shard of its keys has no instance, or if one
 of its routes has no backend. A slow deployment counts, too, but not the installation of a first
-version.
+version. A database is down while it takes no commits.
 
 The leader reads its programs every 10 s, and every second while one is down. So it notices an
 outage within 10 s, and reports it `GRACE_S` later. A failed health check or probe gets less grace,
@@ -15,6 +15,7 @@ reboot of a service's only host raises no alert.
 from __future__ import annotations
 
 import collections
+import math
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
@@ -31,6 +32,7 @@ from muster_protocol.programs.conditions import (
     serves,
 )
 from muster_protocol.programs.reasons import LOADS, Code, code_of
+from muster_protocol.scheduler.databases import NO_COMMITS
 from muster_protocol.scheduler.lease_status import overdue_leases, programs_under
 from muster_protocol.scheduler.overview import InstanceView, Overview, program_conditions, unfenced
 from muster_protocol.scheduler.progress_notes import reworded
@@ -47,6 +49,9 @@ BLOCKED_GRACE_S: Final = 10.0
 
 RETURN_GRACE_S: Final = 2.0
 """When the quorum returns, the workers whose programs have gone on report them by then."""
+
+STALE_REPORTS_S: Final = 10.0
+"""A primary that has stepped down without a quorum can store that only when the quorum returns."""
 
 URGENT_S: Final = 600.0
 """After so long, the end of an outage may show up to 10 s late, which saves the leader's time."""
@@ -73,10 +78,16 @@ class Downtime:
         may have lasted all that time."""
         self._since: dict[tuple[str, str], float] = {}
         self._was_blind = was_blind
+        self._databases: dict[str, float] = {}
+        """Since when each one is down, by the key of its problem."""
+        self._stale_until = -math.inf
 
     def is_urgent(self, now: float) -> bool:
         """Whether the programs should be read every second."""
-        return self._was_blind or any(now - since < URGENT_S for since in self._since.values())
+        if self._was_blind or now < self._stale_until:
+            return True
+        starts = *self._since.values(), *self._databases.values()
+        return any(now - since < URGENT_S for since in starts)
 
     def escalated(
         self, problems: Sequence[Problem], overview: Overview, *, now: float, wall: float
@@ -84,6 +95,8 @@ class Downtime:
         """These problems of programs, with an error about each service that is down."""
         outages = [] if overview.is_held else list(_outages(overview, wall))
         unseen_s = GRACE_S - RETURN_GRACE_S if self._was_blind else 0.0
+        if self._was_blind:
+            self._stale_until = now + STALE_REPORTS_S
         self._was_blind = False
 
         def began(outage: _Outage) -> float:
@@ -91,7 +104,7 @@ class Downtime:
             return now - max(outage.condition.for_s, min(unseen_s, declared_s))
 
         self._since = {each[:2]: self._since.get(each[:2], began(each)) for each in outages}
-        by_key = {(each.key, each.node): each for each in problems}
+        by_key = {(each.key, each.node): each for each in self._with_databases(problems, now)}
         explained = set(_explained(problems, overview))
         for name, part, condition, grace_s in outages:
             down_s = now - self._since[name, part]
@@ -101,9 +114,20 @@ class Downtime:
             key = f"program:{name}"
             text, next_step = _sentence(name, condition), f"muster explain {name}"
             mild = Problem(key, "", Severity.INFO, text, next_step, wall - down_s)
-            mild = by_key.get((key, ""), mild)
-            by_key[key, ""] = replace(mild, severity=Severity.ERROR, alert_severity=mild.severity)
+            by_key[key, ""] = _as_error(by_key.get((key, ""), mild))
         return list(by_key.values())
+
+    def _with_databases(self, problems: Sequence[Problem], now: float) -> list[Problem]:
+        """These problems, with an error for each database that is down."""
+        began = now - GRACE_S if now < self._stale_until else now
+        keys = (each.key for each in problems if each.key.partition(":")[0] == NO_COMMITS)
+        self._databases = {key: self._databases.get(key, began) for key in keys}
+        overdue = {key for key, since in self._databases.items() if since <= now - GRACE_S}
+        return [_as_error(each) if each.key in overdue else each for each in problems]
+
+
+def _as_error(problem: Problem) -> Problem:
+    return replace(problem, severity=Severity.ERROR, alert_severity=problem.severity)
 
 
 def _explained(problems: Sequence[Problem], overview: Overview) -> Iterator[str]:

@@ -76,6 +76,8 @@ class Supervisor:
         self._started_with = "", ""
         """The generation and the host's address."""
         self._report: Report | None = None
+        self._delivered: Report | None = None
+        """The newest report that the daemon has taken. Until the next one, the status shows it."""
         self._orders: ServerOrdersResult | None = None
         self._closed_ports: dict[str, int] = {}
         self._passwords: dict[str, str] = {}
@@ -138,7 +140,8 @@ class Supervisor:
             except (MusterError, OSError, http.client.HTTPException) as error:
                 if str(error) != logged:
                     log(logged := str(error))
-            is_calm = self._report == before and time.monotonic() > changed_at + FAST_FOR_S
+            is_known = self._report == before == self._delivered
+            is_calm = is_known and time.monotonic() > changed_at + FAST_FOR_S
             has_news = self._has_news.wait(REPORT_INTERVAL_S if is_calm else FAST_INTERVAL_S)
             self._has_news.clear()
             if has_news or self._report != before:
@@ -172,6 +175,7 @@ class Supervisor:
         orders: ServerOrdersResult = self._client.call(
             "patroni.report", name=place.name, report=report
         )
+        self._delivered = report
         if place.node not in orders.hosts:
             raise LocalError("this host has left the cluster")
         self._orders = orders

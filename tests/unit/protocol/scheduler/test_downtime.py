@@ -124,6 +124,21 @@ def test_an_outage_may_have_lasted_while_there_was_no_quorum():
         assert downtime.escalated([], view(free()), now=now, wall=NOON) == []
 
 
+@pytest.mark.parametrize(("reported_at", "grace_s"), [(1, 0), (5, 0), (60, GRACE_S)])
+def test_a_database_that_stopped_without_a_quorum_gets_no_new_grace(reported_at, grace_s):
+    downtime = Downtime(was_blind=True)
+    downtime.escalated([], view(held()), now=0, wall=NOON)  # the stored report names a primary
+    assert downtime.is_urgent(reported_at) == (not grace_s)
+    new = Problem("database:db", "", Severity.INFO, "the database db has no primary", "", NOON)
+    for now in range(reported_at, reported_at + 20):
+        (problem,) = downtime.escalated([new], view(held()), now=now, wall=NOON)
+        assert (problem.severity is Severity.ERROR) == (now >= reported_at + grace_s)
+        assert (problem.alert_severity or problem.severity) is Severity.INFO
+        assert downtime.is_urgent(now)
+    assert downtime.escalated([], view(held()), now=100, wall=NOON) == []
+    assert not downtime.is_urgent(100)
+
+
 def test_shards_that_move_one_after_the_other_are_no_outage():
     downtime = Downtime()
     for now in range(64):
