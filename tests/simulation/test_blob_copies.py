@@ -40,7 +40,7 @@ async def test_the_last_copy_is_reported_and_protected_until_it_is_repaired(auto
         await cluster.start()
         voter = await cluster.founded()
         *voters, spare = cluster.nodes
-        disks = Disks(cluster.nodes, random.Random(1), lambda: None)
+        disks = Disks(cluster.nodes, random.Random(1), lambda _: None)
         for sim in cluster.nodes:
             start_blobs(sim)
         async with pinned(voter, "web") as lease:

@@ -25,7 +25,10 @@ class Disks:
     """The copies on all hosts. `before_removal` is called when a daemon deletes one."""
 
     def __init__(
-        self, nodes: Sequence[SimNode], rng: random.Random, before_removal: Callable[[], None]
+        self,
+        nodes: Sequence[SimNode],
+        rng: random.Random,
+        before_removal: Callable[[BlobFile], None],
     ) -> None:
         self.rng = rng
         self.before_removal = before_removal
@@ -87,7 +90,7 @@ class SimCopies:
 
     async def remove(self, file: BlobFile) -> None:
         await self._work(0.1)
-        self._disks.before_removal()
+        self._disks.before_removal(file)
         self.files.pop(file, None)
         self.aside.pop(file, None)
 

@@ -2,6 +2,7 @@
 
 * `blob-readable`: each committed reference has a record and a sound copy, at all times.
 * `blob-pinned`: so has each reference of a backup, while its pin lasts.
+* `blob-kept`: no host deletes a copy of a committed reference, even if others remain.
 * `blob-settled`: in the end, each reference has all its copies, and nothing else is left.
 """
 
@@ -73,7 +74,7 @@ class BlobsRun:
                 seed=self._seed,
                 settings={"health.enabled": False},
             )
-            self._disks = Disks(self._cluster.nodes, self._rng, self._check)
+            self._disks = Disks(self._cluster.nodes, self._rng, self._check_removal)
             self._clients = Clients(self._cluster, self._disks, self._rng, self._tolerated)
             nursery.start_soon(self._check_forever)
             try:
@@ -205,6 +206,13 @@ class BlobsRun:
             if applied is not None and applied.revision >= self._state.revision:
                 self._state = applied
         self._check_readable("blob-readable", _references(self._state))
+
+    def _check_removal(self, file: BlobFile) -> None:
+        self._check()
+        key = file.owner, file.sha256
+        is_used = key in _references(self._state) and _files(self._state).get(key) == file
+        if is_used and not self._is_restoring:
+            raise Violated("blob-kept", f"a host has deleted its copy of {file}")
 
     def _check_readable(self, checker: str, references: list[tuple[str, str]]) -> None:
         files = _files(self._state)
