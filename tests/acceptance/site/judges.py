@@ -20,8 +20,9 @@ SINGLE: Final = ("shop", "wiki")
 DOWN_S: Final = 30.0
 NOTICE_S: Final = 3.0
 """A service may be back for so long before its client gets an answer."""
-RETURN_S: Final = 5.0
-"""A host that was off or without a quorum has so long to hear of an outage."""
+RETURN_S: Final = 10.0
+"""A host that was off or without a quorum has so long to hear of an outage. Meanwhile, databases
+renew their reports, and pools work off the calls that have waited."""
 POOL_ARGUMENT_BYTES: Final = 1_000_000
 
 
