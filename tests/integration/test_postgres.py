@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -145,3 +146,16 @@ def test_a_clone_confirms_no_commit_and_a_standby_gives_no_backup(
             assert b"no longer" in subprocess.run([*tool, "backup"], capture_output=True).stderr
         finally:
             run_tool(*pg_ctl, "stop", "--mode=immediate")
+
+
+def test_a_standby_gives_up_a_connection_whose_packets_are_lost(tmp_path: Path) -> None:
+    """The kernel alone would try for two minutes, with ever longer pauses."""
+    (file := tmp_path / config.SERVICE_FILE).write_text(config.KEEPALIVES)
+    environ = os.environ | {"PGSERVICEFILE": str(file), "PGSERVICE": "muster", "LC_ALL": "C"}
+    with (
+        socket.create_server(("127.0.0.1", 0), backlog=0) as primary,
+        socket.create_connection(primary.getsockname()),  # a full backlog drops each SYN
+    ):
+        psql = "psql", "-h", "127.0.0.1", "-p", str(primary.getsockname()[1]), "-c", "SELECT"
+        done = subprocess.run(psql, env=environ, capture_output=True, timeout=90, check=False)
+    assert b"timed out" in done.stderr

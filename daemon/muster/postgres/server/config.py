@@ -21,9 +21,11 @@ from muster_protocol.types import Address
 HBA_FILE: Final = "pg_hba.conf"
 
 SERVICE_FILE: Final = "pg_service.conf"
-KEEPALIVES: Final = "[muster]\nkeepalives_idle=10\nkeepalives_interval=5\nkeepalives_count=4\n"
-"""If its source loses power, a rewind or a clone would otherwise wait for two hours. Patroni passes
-no such options on, so they are the defaults of libpq."""
+KEEPALIVES: Final = "[muster]\nkeepalives_idle=10\nkeepalives_interval=2\ntcp_user_timeout=15000\n"
+"""If its source loses power, a rewind or a clone would otherwise wait for two hours. After an
+outage of the network, commits would wait for up to a minute until a standby repeats its SYN,
+because a WAL receiver ignores `connect_timeout`. Patroni passes no such options on, so they are the
+defaults of libpq."""
 
 
 def libpq_variables(place: Place) -> dict[str, str]:
