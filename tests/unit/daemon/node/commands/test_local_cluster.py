@@ -52,7 +52,8 @@ def test_a_daemon_that_gives_up_is_named_with_its_reason(tmp_path: Path) -> None
 @pytest.mark.slow
 def test_a_program_that_stops_slowly_leaves_no_process_behind(tmp_path: Path) -> None:
     ready = tmp_path / "ready"
-    with LocalCluster(tmp_path, 1, network=fresh_network()) as cluster:
+    settings = {"cluster": {"failover": "90s"}}  # so the lease outlasts a slow stop of the daemon
+    with LocalCluster(tmp_path, 1, network=fresh_network(), settings=settings) as cluster:
         node = daemons.with_workers(cluster)
         command = "sh", "-c", f"trap '' TERM; touch {ready}; sleep 300"
         daemons.muster(node, "run", "--name", "slow", "--stop-after", "5m", "--", *command)
