@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import re
+import select
 import signal
 import subprocess
 import time
@@ -89,12 +90,17 @@ def run(
         start_new_session=True,
     )
     try:
-        outcome = "FAILED" if process.wait(TIMEOUT_S) else PASSED
-    except subprocess.TimeoutExpired:
-        outcome = "TIMED OUT"
+        has_ended = _ends_within(process, TIMEOUT_S)
     finally:
         _stop(process)
-    return Result(outcome, time.monotonic() - began)
+    outcome = "FAILED" if process.returncode else PASSED
+    return Result(outcome if has_ended else "TIMED OUT", time.monotonic() - began)
+
+
+def _ends_within(process: subprocess.Popen[bytes], timeout_s: float) -> bool:
+    """`Popen.wait` with a timeout may keep its lock after Ctrl-C, and the next wait then hangs."""
+    with open(os.pidfd_open(process.pid), "rb", buffering=0) as pidfd:
+        return any(select.select([pidfd], [], [], timeout_s))
 
 
 def _stop(process: subprocess.Popen[bytes]) -> None:
