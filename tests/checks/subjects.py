@@ -51,7 +51,7 @@ SUBJECTS: Final = {
     "simulator": "*_swarm regressions simulate",
     "store": """acknowledged applying bulk_saves commit_news crash_states divergence durability
         full_* large_writes leases locks paging raft_* recovery seats splits survivors_* votes
-        witness local_reads regressions""",
+        witness local_reads log_replay regressions""",
     "systemd": "unit",
     "testing": "agents",
     "volumes": """btrfs_image data_freeze group_data grown_image power_cuts program_data

@@ -518,11 +518,7 @@ class ConsistencyManager(Agent):
             )
         if self.voter is None:
             raise Refused("down", DOWN)
-        now = self._clock.now()
-        complete_at = self.voter.complete_at(now)
-        if complete_at is None:
-            return await self.voter.uncommitted.state(), None
-        return self.voter.replica.loaded(), now - complete_at
+        return await self.voter.local_state()
 
     def evidence(self) -> Evidence:
         """This node's present knowledge about the quorum, for the partition handler."""

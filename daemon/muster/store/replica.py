@@ -333,26 +333,36 @@ class UncommittedView:
         self._run = run
         self._cache: tuple[tuple[int, int, int | None], Registry] | None = None
         self._computing = trio.Lock()
+        self._started_at_index = journal.last_index
 
-    async def state(self) -> Registry:
-        """The state, which the caller must not change. Errors: ReleaseTooOld, Refused."""
+    async def state(self) -> Registry | None:
+        """The state, which the caller must not change. None if the replica has begun to replay the
+        same entries: a second replay would only slow it down. Errors: ReleaseTooOld, Refused."""
         async with self._computing:  # each copy takes as much memory as the store
             return await self._state()
 
-    async def _state(self) -> Registry:
+    async def _state(self) -> Registry | None:
         journal = self._journal
         applied = self._replica.applied_index
         last = journal.last_index
         if applied >= last:  # the whole log is committed and applied
             return self._replica.loaded()
+
+        def is_needed(_entry: object = None) -> bool:
+            return not applied < self._started_at_index <= journal.commit_index
+
+        if not is_needed():
+            return None
         cache_key = (applied, last, journal.term_at(last))
         if self._cache is None or self._cache[0] != cache_key:
             # A batch that is half applied comes again. Its sessions make that harmless.
             captured = self._replica.loaded().capture()
-            entries = journal[applied + 1 - journal.first_index :]
+            entries = itertools.takewhile(is_needed, journal[applied + 1 - journal.first_index :])
             state = await self._run(
                 lambda: with_log(Registry.of(captured), applied, entries, UNCOMMITTED_BYTES_MAX)
             )
+            if not is_needed():
+                return None
             if self._replica.applied_index != applied or self._replica.is_unloaded:
                 return state  # this caller may use the result, but it is too old to be cached
             self._cache = cache_key, state

@@ -55,6 +55,9 @@ QUORUM: Final = "quorum"
 HOST_DOWN_KEYS: Final = ("member", "stopped")
 """The keys of problems: the quorum is lost, and a host does not answer."""
 
+REPLAY: Final = "replay"
+"""The key of a voter that applies its log after a start. Only that voter shows it."""
+
 OUTDATED_DAEMON: Final = "outdated:daemon"
 RESTART_DAEMON: Final = "muster safe-to-stop --wait 60 && systemctl restart musterd"
 """The key of a daemon that does not run the installed muster, and its fix."""

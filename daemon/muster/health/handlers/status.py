@@ -21,7 +21,7 @@ from muster_protocol.base.wire.membership import MemberState
 from muster_protocol.control.failover import LeaseState
 from muster_protocol.control.methods import Problem, StatusResult
 from muster_protocol.control.programs import FailoverRow
-from muster_protocol.health.problems import HOST_DOWN_KEYS
+from muster_protocol.health.problems import HOST_DOWN_KEYS, REPLAY
 from muster_protocol.store.quorum import Standing
 from muster_protocol.types import Severity
 
@@ -46,6 +46,8 @@ def status_of(node: HealthHandlerContext) -> StatusResult:
     problems = problems_of(node)
     has_no_error = not problems or problems[0].severity is not Severity.ERROR
     standing = verdict.standing if store is not None else Standing.QUORATE
+    if any(problem.key == REPLAY for problem in problems):
+        standing = Standing.ELECTING  # for users, the election ends when the node can serve
     label = VERDICTS.get(standing, "HEALTHY" if has_no_error else "DEGRADED")
     if standing is Standing.FOUNDING and node.cluster_identity.cluster:
         label = "NOT QUORATE"

@@ -7,6 +7,8 @@ import collections
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
+from msgspec.structs import replace
+
 from muster.health.doctor.peer_findings import REFUSALS
 from muster.health.monitor.node_problems import (
     UNRESPONSIVE_S,
@@ -19,11 +21,13 @@ from muster.membership.member_problems import Absence, classify_absence, fix_mis
 from muster.store.requests import NO_VOTER_REACHED
 from muster_protocol.base import features
 from muster_protocol.base.wire.membership import PRESENT, MemberState
-from muster_protocol.health.problems import QUORUM
+from muster_protocol.health.problems import QUORUM, REPLAY
+from muster_protocol.health.sign_rules import DISK_HANG_S
 from muster_protocol.health.signs import nearly_full
 from muster_protocol.limits import STORE_LIMIT_BYTES_MAX
 from muster_protocol.store import reserve
 from muster_protocol.store.quorum import Standing
+from muster_protocol.store.raft.seat_policy import CAUGHT_UP_ENTRIES
 from muster_protocol.types import Severity
 
 if TYPE_CHECKING:
@@ -63,6 +67,7 @@ def cluster_problems(node: HealthContext, reason: Problem | None) -> Iterator[Pr
     yield from _shared_capacity(node)
     yield from _of_members(node, {} if reason is None else missing)
     if node.verdict().standing is Standing.QUORATE:
+        yield from _of_replay(node)
         yield from _of_voters(node, missing)
         return
     yield from _refused_peers(node)
@@ -133,6 +138,18 @@ def why_no_quorum(node: HealthContext) -> Problem | None:
         text = f"{names} {has} lost the quorum: {verdict.reason}"
         fix = _fix_voters(node, _missing_voters(node))
     return make_problem(node, QUORUM, text, fix, host="")
+
+
+def _of_replay(node: HealthContext) -> Iterator[Problem]:
+    """Until a voter has applied its log again, its agents wait, and it judges by an old state. A
+    replay that hangs is a problem of the disk."""
+    store = node.store()
+    if store is None or (voter := store.voter) is None:
+        return
+    if voter.entries_to_replay > CAUGHT_UP_ENTRIES and voter.pager.applier.stalled_s < DISK_HANG_S:
+        text = f"{node.name} has just started, and still applies its log"
+        problem = make_problem(node, REPLAY, text, "wait a few seconds; if it lasts: muster doctor")
+        yield replace(problem, alert_severity=Severity.INFO)
 
 
 def _missing_voters(node: HealthContext) -> dict[NodeId, str]:
