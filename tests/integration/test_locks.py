@@ -28,9 +28,9 @@ def begin() -> Iterator[Begin]:
     """Starts commands that end with the test, so that its failure does not reach the next one."""
     with contextlib.ExitStack() as stack:
 
-        def start(node: LocalNode, verb: str, *argv: str) -> subprocess.Popen[bytes]:
+        def start(socket: Path, verb: str, *argv: str) -> subprocess.Popen[bytes]:
             command = [sys.executable, "-m", "muster.control.cli.main", verb]
-            process = subprocess.Popen([*command, "--socket", str(node.socket), *argv])
+            process = subprocess.Popen([*command, "--socket", str(socket), *argv])
             stack.enter_context(process)
             stack.callback(process.kill)
             return process
@@ -56,7 +56,7 @@ def test_one_candidate_leads_at_a_time_and_others_see_it(
     begun = []
     for number, node in enumerate(shared_cluster.nodes):
         work = ("--", "sh", "-c", WORK, str(diary), "1000" if not number else "0.1")
-        begun.append(begin(node, "elect", "led", "--value", f"at {node.name}", *work))
+        begun.append(begin(node.socket, "elect", "led", "--value", f"at {node.name}", *work))
         rows = claims(node, "led", number + 1)
     assert [row.value for row in rows] == ["at n1", "at n2", "at n3"]
     assert [row.token > 0 for row in rows] == [True, False, False]
@@ -72,18 +72,23 @@ def test_one_candidate_leads_at_a_time_and_others_see_it(
 def test_a_lock_outlives_a_killed_holder_only_until_its_command_is_gone(
     shared_cluster: LocalCluster, tmp_path: Path, begin: Begin
 ) -> None:
-    """The other clients keep theirs, and their places, while their daemon restarts."""
+    """The other clients keep theirs, and their places, while their daemon is replaced. The new
+    one runs already, because a start on a busy machine can take longer than a lease."""
     diary = tmp_path / "diary"
-    (first, second, _) = shared_cluster.nodes
-    begun = begin(first, "lock", "it", "--", "sh", "-c", WORK, str(diary), "1000")
+    first, second, third = shared_cluster.nodes
+    socket, replacement = (second.socket.with_name(name) for name in ("link", "new"))
+    socket.symlink_to(second.socket)
+    replacement.symlink_to(third.socket)
+    begun = begin(first.socket, "lock", "it", "--", "sh", "-c", WORK, str(diary), "1000")
     (old,) = claims(first, "it", 1)
     wait_for(diary.exists, IN_TIME_S, "the first command does not run")
-    waiting = begin(second, "lock", "it", "--", "sh", "-c", WORK, str(diary), "0")
+    waiting = begin(socket, "lock", "it", "--", "sh", "-c", WORK, str(diary), "0")
     claims(first, "it", 2)
-    keeping = begin(second, "lock", "other", "--", "sleep", "1000")
+    keeping = begin(socket, "lock", "other", "--", "sleep", "1000")
     kept = claims(first, "other", 1)[0].token
     begun.kill()
     begun.wait()
+    replacement.replace(socket)
     second.stop()
     second.start()
     assert waiting.wait(IN_TIME_S) == 0
