@@ -20,9 +20,12 @@ SINGLE: Final = ("shop", "wiki")
 DOWN_S: Final = 30.0
 NOTICE_S: Final = 3.0
 """A service may be back for so long before its client gets an answer."""
+POOL_NOTICE_S: Final = 20.0
+"""A pool that is back first starts the blob servers, and runs the calls that its visitor has given
+up. That takes up to 15 s if all hosts share two busy cores."""
 RETURN_S: Final = 10.0
 """A host that was off or without a quorum has so long to hear of an outage. Meanwhile, databases
-renew their reports, and pools work off the calls that have waited."""
+renew their reports, and agents reconnect."""
 POOL_ARGUMENT_BYTES: Final = 1_000_000
 
 
@@ -102,9 +105,10 @@ def status(records: Records) -> Iterator[str]:
         excused = [each.ended for each in records.stops if each.program == name]
         signs = sorted([each.ended for each in requests if each.answer] + excused)
         signs += [each.ended for each in requests[-1:]]  # it may still be down
+        notice_s = POOL_NOTICE_S if name == "pool" else NOTICE_S
         for since, until in itertools.pairwise(signs):
             first = bisect.bisect(healthy, (since + DOWN_S,))
-            for at, host in healthy[first : bisect.bisect(healthy, (until - NOTICE_S,))]:
+            for at, host in healthy[first : bisect.bisect(healthy, (until - notice_s,))]:
                 if not any(x.program == name and x.overlaps(at, at) for x in records.stops):
                     period = f"from {clock(since)} to {clock(until)}"
                     yield f"{host} said HEALTHY at {clock(at)}, but {name} was down {period}"

@@ -97,6 +97,15 @@ def test_only_a_host_that_has_just_returned_may_not_know(host, at, count):
     assert found == ["status"] * count
 
 
+@pytest.mark.parametrize(
+    ("service", "at", "count"), [("pool", 81, 0), ("pool", 79, 1), ("cart", 96, 1)]
+)
+def test_only_the_pool_gets_time_for_its_backlog(service, at, count):
+    requests = [Request(service, "a", end - 1, end, {"node": "n2"}) for end in (10, 100)]
+    records = Records(requests=requests, statuses=[Status("n2", at, "HEALTHY")])
+    assert len(list(JUDGES["status"](records))) == count
+
+
 ALL = "n2 n3 n4"
 
 
