@@ -6,6 +6,8 @@ import pytest
 import trio
 
 from muster.base.world import PAGE_LOADS, PAGE_SCANS
+from muster.store.paging.applier import STALL_S
+from muster_protocol.errors import Refused
 from muster_protocol.store import commands as c
 from muster_protocol.store.raft.seat_policy import CAUGHT_UP_ENTRIES
 from muster_protocol.store.registry import Registry
@@ -63,6 +65,17 @@ async def test_a_stale_read_does_not_go_back_to_the_snapshot(autojump_clock, mon
         async with trio.open_nursery() as nursery:
             for sim in nodes:
                 nursery.start_soon(read_last, sim)
+
+
+async def test_a_stale_read_is_refused_while_the_replay_stalls(autojump_clock, monkeypatch):
+    async with powered_off(monkeypatch) as (chat, nodes):
+        await begin_replay(chat, nodes)
+        nodes[0].host.durations_s[PAGE_LOADS] = 2 * STALL_S
+        with pytest.raises(Refused, match="still applies its log"):
+            await read_last(nodes[0])
+        nodes[0].host.durations_s[PAGE_LOADS] = 0.0
+        await chat.check_all_replicas()
+        await read_last(nodes[0])
 
 
 async def test_reads_from_before_the_election_do_not_repeat_the_replay(autojump_clock, monkeypatch):

@@ -333,7 +333,6 @@ class UncommittedView:
         self._run = run
         self._cache: tuple[tuple[int, int, int | None], Registry] | None = None
         self._computing = trio.Lock()
-        self._started_at_index = journal.last_index
 
     async def state(self) -> Registry | None:
         """The state, which the caller must not change. None if the replica has begun to replay the
@@ -349,7 +348,7 @@ class UncommittedView:
             return self._replica.loaded()
 
         def is_needed(_entry: object = None) -> bool:
-            return not applied < self._started_at_index <= journal.commit_index
+            return not applied < journal.last_index_at_start <= journal.commit_index
 
         if not is_needed():
             return None

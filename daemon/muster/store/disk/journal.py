@@ -221,6 +221,8 @@ class Journal:
         self._durable_lsn = recovered.records
         self._meta_lsn = recovered.records
         self._durable_index = self.last_index if self._entries else 0
+        self.last_index_at_start = self._durable_index
+        """The end of the recovered log. To apply the entries up to here is to replay them."""
         self._committing: _Commit | None = None
         self._buffer = bytearray()
         self._buffer_highest = 0

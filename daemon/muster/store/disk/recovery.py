@@ -136,6 +136,7 @@ def _recovered(
     )
     if manifest is not None and not is_aligned:
         journal.reset_to(manifest)
+        journal.last_index_at_start = journal.last_index
     return journal, on_disk
 
 

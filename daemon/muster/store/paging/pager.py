@@ -47,7 +47,7 @@ class Pager:
             stored,
             self.loader,
             self.writer,
-            started_at_index=journal.last_index,
+            started_at_index=journal.last_index_at_start,
             on_progress=on_progress,
             on_stall=hand_over,
         )
