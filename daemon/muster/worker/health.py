@@ -40,7 +40,7 @@ async def watch(
     """Check a program that has just started. `report_health` gets each new result, "" if it works,
     and whether the program may keep running. If it may not, this ends.
 
-    `has_disk_hung` waits for the host's disk. A check that has failed because it hung does not
+    `has_disk_hung` probes the host's disk. A check that has failed because it hung does not
     count: `podman exec` needs that disk even if the program does not, and so would a restart.
     """
     began = clock.now()

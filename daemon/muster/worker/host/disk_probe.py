@@ -17,23 +17,30 @@ HANGING_S: Final = 5.0
 
 
 class DiskProbe:
-    """The callers take turns, so that a hanging disk does not hold a thread for each."""
+    """Simultaneous callers share one write, so that a hanging disk holds only one thread."""
 
     def __init__(self, directory: Path, clock: Clock) -> None:
         self._directory = directory
         self._clock = clock
         self._threads = trio.CapacityLimiter(1)
+        self._writes = 0
+        """How many writes have ended."""
 
     async def has_hung(self) -> bool:
-        """Wait until the disk has answered a write. Returns whether that took long."""
-        began = self._clock.now()
-        await trio.to_thread.run_sync(self._write, abandon_on_cancel=True, limiter=self._threads)
-        return self._clock.now() - began >= HANGING_S
+        """Whether the disk answers no write within `HANGING_S`."""
+        with self._clock.move_on_after(HANGING_S) as waiting:
+            await trio.to_thread.run_sync(
+                self._write, self._writes, abandon_on_cancel=True, limiter=self._threads
+            )
+        return waiting.cancelled_caught
 
-    def _write(self) -> None:
+    def _write(self, writes_before: int) -> None:
+        if self._writes > writes_before:
+            return
         with (
             contextlib.suppress(OSError),  # a disk that refuses has answered, too
             tempfile.TemporaryFile(dir=self._directory, buffering=0) as file,
         ):
             file.write(b"\0")
             os.fsync(file.fileno())
+        self._writes += 1

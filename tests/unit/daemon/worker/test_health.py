@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import os
+import threading
 from collections.abc import Callable, Iterator
 from functools import partial
 
@@ -14,7 +15,7 @@ from trio.testing import MockClock
 from muster import __version__
 from muster.base.world import TrioClock
 from muster.worker.health import watch
-from muster.worker.host.disk_probe import DiskProbe
+from muster.worker.host.disk_probe import HANGING_S, DiskProbe
 from muster.worker.instances import CannotStart
 from muster_protocol.programs.records import START_GRACE_S, Health
 
@@ -108,26 +109,44 @@ async def test_a_check_that_cannot_run_counts_as_a_failure(autojump_clock: MockC
     assert results == [(why, True), (f"its health check failed 3 times: {why}", False)]
 
 
-@pytest.mark.parametrize(("sync_s", "checks"), [(0.0, 4), (4.0, 4), (60.0, 6)])
-async def test_a_failure_does_not_count_while_the_disk_hangs(
-    autojump_clock, monkeypatch, tmp_path, sync_s, checks
+async def test_the_checks_go_on_but_do_not_count_while_the_disk_hangs(
+    autojump_clock, monkeypatch, tmp_path
 ):
-    """The first two writes take `sync_s`. Only the first check passes."""
-    delays = iter([sync_s, sync_s])
-    monkeypatch.setattr(os, "fsync", lambda _: trio.from_thread.run(trio.sleep, next(delays, 0)))
-    counter = itertools.count()
+    has_returned = threading.Event()
+    monkeypatch.setattr(os, "fsync", lambda _: has_returned.wait())
+    codes = itertools.chain([0], [1] * 10, itertools.repeat(0))
+    results = []
 
     async def run_command(_argv, _timeout_s):
-        return min(1, next(counter)), ""
+        return next(codes), ""
 
-    await watch(
-        COMMAND,
-        clock=TrioClock(),
-        run_command=run_command,
-        report_health=lambda *_: None,
-        has_disk_hung=DiskProbe(tmp_path, TrioClock()).has_hung,
-    )
-    assert next(counter) == checks
+    with trio.move_on_after(600):
+        await watch(
+            COMMAND,
+            clock=TrioClock(),
+            run_command=run_command,
+            report_health=lambda *result: results.append(result),
+            has_disk_hung=DiskProbe(tmp_path, TrioClock()).has_hung,
+        )
+    has_returned.set()
+    assert results == [("", True), ("exit code 1", True), ("", True)]
+
+
+async def test_a_slow_disk_does_not_hang_however_many_ask(mock_clock, monkeypatch, tmp_path):
+    async def sync_slowly():
+        await trio.testing.wait_all_tasks_blocked()
+        mock_clock.jump(HANGING_S - 1)
+
+    async def ask():
+        assert not await probe.has_hung()
+
+    monkeypatch.setattr(os, "fsync", lambda _: trio.from_thread.run(sync_slowly))
+    probe = DiskProbe(tmp_path, TrioClock())
+    for _ in range(2):
+        async with trio.open_nursery() as nursery:
+            for _ in range(10):
+                nursery.start_soon(ask)
+    assert trio.current_time() == 2 * (HANGING_S - 1)
 
 
 # --- targets --------------------------------------------------------------------------------------
