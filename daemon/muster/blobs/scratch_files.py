@@ -21,11 +21,10 @@ from muster.base import large_files, linux
 from muster.blobs.space import Space, write_all
 from muster.blobs.writeback import FLUSH_AFTER_S, STEP_BYTES, flush_step, may_stay_dirty
 from muster.client._blob_channel import PIECE_BYTES, Channel, NoSpace
-from muster_protocol.access.rights import Rights
 from muster_protocol.limits import BLOB_MEMORY_BYTES_MAX, BLOB_SENDER_MEMORY_BYTES_MAX
 
-Sender = Rights | None
-"""A client's rights, which all processes of a program share, or None for the other hosts."""
+Sender = str | None
+"""The user, token or program that sends a blob, or None for the other hosts."""
 
 SPARE_BYTES_MAX: Final = 512 * 1024**2
 SPARE_S: Final = 1.0

@@ -28,15 +28,15 @@ class Session:
 
     def __init__(self, channel: Channel, rights: Rights = NO_RIGHTS, who: str = "") -> None:
         self.channel = channel
-        self.rights = rights
-        self._who = who
+        self._rights = rights
+        self.who = who
         self._numbers = itertools.count()
         self._holds: dict[int, contextlib.ExitStack] = {}
 
     def check(self, role: Role, name: str) -> None:
         """Errors: Forbidden unless the client has this role for this name."""
-        if not self.rights.covers(role, name):
-            raise Forbidden(str(refusal(self._who, self.rights, role, name)))
+        if not self._rights.covers(role, name):
+            raise Forbidden(str(refusal(self.who, self._rights, role, name)))
 
     def hold(self, stack: contextlib.ExitStack) -> int:
         """Put off the exit of this stack until `release`, or the end of the connection."""

@@ -61,7 +61,7 @@ class TransientBlobs:
         blob = _Blob(m.BlobRef(os.urandom(16).hex(), request.size, self._node, request.owner))
         with contextlib.ExitStack() as stack:
             self._use(blob, stack)
-            file = self._create(blob, session.rights)
+            file = self._create(blob, session.who)
             session.channel.send(m.Ready())
             file.receive(session.channel)
             blob.failure = None
