@@ -5,6 +5,7 @@ import contextlib
 import pytest
 import trio
 
+from muster.access.stored_keys import StoredKey
 from muster.base.world import PAGE_LOADS, PAGE_SCANS
 from muster.store.paging.applier import STALL_S
 from muster_protocol.errors import Refused
@@ -76,6 +77,30 @@ async def test_a_stale_read_is_refused_while_the_replay_stalls(autojump_clock, m
         nodes[0].host.durations_s[PAGE_LOADS] = 0.0
         await chat.check_all_replicas()
         await read_last(nodes[0])
+
+
+async def test_a_stale_read_is_refused_while_the_replay_is_paused(autojump_clock, monkeypatch):
+    async with powered_off(monkeypatch) as (chat, nodes):
+        await begin_replay(chat, nodes)
+        with (
+            voter_of(nodes[0]).pager.applier.paused(),  # as while pages wait for a full disk
+            trio.fail_after(30),
+            pytest.raises(Refused, match="still applies its log"),
+        ):
+            await read_last(nodes[0])
+
+
+async def test_a_login_does_not_wait_for_the_whole_replay(autojump_clock, monkeypatch):
+    async with powered_off(monkeypatch) as (chat, nodes):
+        await begin_replay(chat, nodes)
+        nodes[0].host.durations_s[PAGE_LOADS] = 0.6
+        stored = StoredKey(nodes[0].node.ports, c.Get(LAST.key), bytes)
+        await stored.confirm()
+        assert voter_of(nodes[0]).entries_to_replay
+        assert not stored.is_known
+        await chat.check_all_replicas()
+        await stored.confirm()
+        assert stored.value == LAST.value
 
 
 async def test_reads_from_before_the_election_do_not_repeat_the_replay(autojump_clock, monkeypatch):

@@ -22,7 +22,7 @@ from muster_protocol.store.commands import Command, Done, Get, List, StoreResult
 READ_INTERVAL_S: Final = 0.02
 
 READ_TIMEOUT_S: Final = 1.5
-"""A login waits so long for a quorum: one election."""
+"""A login waits so long for a quorum: one election. It waits as long again for the log's replay."""
 
 T = TypeVar("T")
 
@@ -78,8 +78,9 @@ class StoredKey(Generic[T]):
             self._take(await store.submit(command, is_first=True, deadline=began + READ_TIMEOUT_S))
             self.confirmed_at = began
         except MusterError:
-            with contextlib.suppress(MusterError):  # it has no replica: the copy stays
-                result, _ = await store.read_stale(command.operation)
+            deadline = began + 2 * READ_TIMEOUT_S
+            with contextlib.suppress(MusterError):  # it has no usable replica: the copy stays
+                result, _ = await store.read_stale(command.operation, replay_deadline=deadline)
                 if result.revision > self._revision:
                     self._take(result)
 

@@ -19,6 +19,7 @@ Clients' requests do not cross the bus. The control server calls the methods und
 from __future__ import annotations
 
 import functools
+import math
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -479,10 +480,12 @@ class ConsistencyManager(Agent):
         seen = len(view.candidates) + 1
         return f"no cluster yet: {seen} of {expect} expected nodes are here", "muster members"
 
-    async def read_stale(self, operation: Operation) -> tuple[StoreResult, float | None]:
+    async def read_stale(
+        self, operation: Operation, *, replay_deadline: float = math.inf
+    ) -> tuple[StoreResult, float | None]:
         """Read this node's own state. Returns the result and its age, as `local_state` does."""
         check_operation(operation)
-        state, age_s = await self.local_state()
+        state, age_s = await self.local_state(replay_deadline=replay_deadline)
         return state.read(operation), age_s
 
     async def read_causal(
@@ -503,14 +506,16 @@ class ConsistencyManager(Agent):
         assert complete_at is not None, "it was not None before"
         return voter.replica.read(operation), now - complete_at
 
-    async def local_state(self) -> tuple[Registry, float | None]:
+    async def local_state(
+        self, *, replay_deadline: float = math.inf
+    ) -> tuple[Registry, float | None]:
         """This node's state, which the caller must not change, and its age: how many seconds ago it
         contained everything that was committed (0.0 on a leader in contact with the quorum). The
         age is None if that was never the case since the start. The state then includes the whole
         log, and some of it may never have been acknowledged.
 
         Errors: Refused("unsupported") on a node that has no replica; Refused("down") while it loads
-        its state.
+        its state, and if the replay of its log stalls or lasts until `replay_deadline`.
         """
         if not self.has_seat:
             raise Refused(
@@ -518,7 +523,7 @@ class ConsistencyManager(Agent):
             )
         if self.voter is None:
             raise Refused("down", DOWN)
-        return await self.voter.local_state()
+        return await self.voter.local_state(replay_deadline)
 
     def evidence(self) -> Evidence:
         """This node's present knowledge about the quorum, for the partition handler."""

@@ -137,7 +137,7 @@ class Cluster:
         key = command.operation.key
         return Done(1, KeyValue(key, self.keys[key], 1, 1, 1, 0.0) if key in self.keys else None)
 
-    async def read_stale(self, _operation):
+    async def read_stale(self, _operation, **_):
         raise Refused("unsupported", "this node has no replica")
 
     def grant(self, *grants, expires=None):
