@@ -8,6 +8,7 @@ import trio
 from muster.access.stored_keys import StoredKey
 from muster.base.world import PAGE_LOADS, PAGE_SCANS
 from muster.store.paging.applier import STALL_S
+from muster.store.seat import Seat
 from muster_protocol.errors import Refused
 from muster_protocol.store import commands as c
 from muster_protocol.store.raft.seat_policy import CAUGHT_UP_ENTRIES
@@ -56,6 +57,8 @@ async def test_no_voter_is_healthy_before_it_has_applied_its_log(autojump_clock,
             status = await ask(sim, "status")
             assert (status.verdict, status.word) == ("NOT QUORATE", "ELECTING")
             assert status.reason == f"{status.name} has just started, and still applies its log"
+            assert "is loading its data" in status.meaning
+            assert not status.keys_known
         await chat.check_all_replicas()
         assert [(await ask(sim, "status")).verdict for sim in nodes] == ["HEALTHY"] * 3
 
@@ -66,6 +69,20 @@ async def test_a_stale_read_does_not_go_back_to_the_snapshot(autojump_clock, mon
         async with trio.open_nursery() as nursery:
             for sim in nodes:
                 nursery.start_soon(read_last, sim)
+
+
+async def test_a_stale_read_waits_for_a_voter_that_opens_its_journal(autojump_clock, monkeypatch):
+    async def start_slowly(*arguments):
+        await trio.sleep(2)  # a large journal
+        return await start_voter(*arguments)
+
+    start_voter = Seat.start_voter
+    async with powered_off(monkeypatch) as (chat, (first, *_)):
+        monkeypatch.setattr(Seat, "start_voter", start_slowly)
+        await chat.cluster.start(first)
+        await chat.cluster.until(lambda: first.components.consistency)
+        assert not voter_of(first)
+        await read_last(first)
 
 
 async def test_a_stale_read_is_refused_while_the_replay_stalls(autojump_clock, monkeypatch):

@@ -70,6 +70,9 @@ HANDOVER_GRACE_S: Final = 2.0
 """How long a request to change the electorate waits when this side may not act any more. The
 request itself may be the reason: another node may be taking over leadership or a seat just now."""
 
+START_TIMEOUT_S: Final = 10.0
+"""A stale read waits so long for a starting node to open its journal."""
+
 CAUSAL_READ_TIMEOUT_S: Final = 0.05
 """How long a local read waits for a revision that its client has seen elsewhere. Nearly all come
 within 20 ms, and then the leader could not have answered sooner."""
@@ -517,6 +520,11 @@ class ConsistencyManager(Agent):
         Errors: Refused("unsupported") on a node that has no replica; Refused("down") while it loads
         its state, and if the replay of its log stalls or lasts until `replay_deadline`.
         """
+        if not self.has_resumed:
+            deadline = min(replay_deadline, self._clock.now() + START_TIMEOUT_S)
+            await self._fence.until_resumed(deadline)
+            if not (self.has_resumed or self._fence.has_ended):
+                raise Refused("down", "this node is starting: try again, or ask another node")
         if not self.has_seat:
             raise Refused(
                 "unsupported", "this node has no replica of the store: read without --stale"

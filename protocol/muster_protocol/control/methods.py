@@ -39,6 +39,7 @@ from muster_protocol.control.states import STATE_METHODS
 from muster_protocol.control.store import LOCK_METHODS, STORE_METHODS, TRANSACTION_METHODS
 from muster_protocol.control.topology import TopologyResult
 from muster_protocol.control.variables import VARIABLE_METHODS
+from muster_protocol.health.problems import REPLAY
 from muster_protocol.limits import SECRETS_MAX
 from muster_protocol.types import Severity
 
@@ -162,7 +163,7 @@ SHOWN_MAX: Final = 8
 
 class StatusResult(Result, frozen=True, kw_only=True):
     """`verdict`: HEALTHY, DEGRADED or NOT QUORATE (FOUNDING before there is a cluster). If the node
-    has no replica, or has not heard a quorum since its start, `keys_known` is false and `keys` is
+    has no replica, or has not caught up yet since its start, `keys_known` is false and `keys` is
     0. During an election, `verdict` is NOT QUORATE and `standing` is "electing". `members_off`:
     those whose host is up without its daemon. `agents_running`, `agents_total`: the daemon's
     components. `failover`: of this host; None if it has no worker. `lease`: what its programs
@@ -248,6 +249,8 @@ class StatusResult(Result, frozen=True, kw_only=True):
                 return "The cluster works, but stops if one more voter fails."
             case "DEGRADED":
                 return "The cluster works, but something needs your attention."
+            case "ELECTING" if any(problem.key == REPLAY for problem in self.problems):
+                return f"{self.name} is loading its data. Its agents wait until it has finished."
             case "ELECTING" | "NOT QUORATE" if self.outlasts_leader:
                 is_paused = self.lease == LeaseState.PAUSED
                 limit = "failover is paused" if is_paused else "most keepers answer"

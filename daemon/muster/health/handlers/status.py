@@ -119,6 +119,6 @@ def _problem_rows(node: HealthHandlerContext, problems: Sequence[HealthProblem])
 
 
 def _keys(voter: Voter | None, now: float) -> int | None:
-    if voter is None or voter.core.guard.complete_at(now) is None:
+    if voter is None or voter.core.guard.complete_at(now) is None or voter.entries_to_replay:
         return None
     return len(voter.replica.registry)

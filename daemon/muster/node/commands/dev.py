@@ -36,7 +36,7 @@ muster dev --tour                         # watch a cluster lose its leader, and
 VERBS: Final = {
     "kill": "crash hosts of the test cluster, with their programs",
     "revive": "restart killed hosts with their data",
-    "stop": "shut down the test cluster and its programs",
+    "stop": "shut down the test cluster, and wait for its programs to end",
 }
 
 

@@ -32,7 +32,9 @@ need. docs/operating/backup.md describes all steps.
 def _arguments(parser: Parser) -> None:
     parser.epilog = HELP
     parser.add_argument("directory", metavar="DIR", help="a backup, or the newest complete in DIR")
-    parser.add_argument("--yes", action="store_true", help="do not ask for confirmation")
+    parser.add_argument(
+        "--yes", action="store_true", help="do not ask for confirmation; not with --only"
+    )
     parser.add_argument(
         "--only",
         metavar="NAME",
