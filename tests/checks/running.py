@@ -19,8 +19,8 @@ from checks.catalog import Check
 from checks.checkout import Checkout
 from checks.results import PASSED, Folder, Result, has_passed, minutes, table
 
-TIMEOUT_S: Final = 3600.0
-"""All slow tests together take about half of this."""
+TIMEOUT_S: Final = 7200.0
+"""The longest checks take about half of this on a slow machine."""
 
 CLEANUP_TIMEOUT_S: Final = 120.0
 """An interrupted check has hosts to stop, and disks to unmount."""

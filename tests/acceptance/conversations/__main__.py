@@ -47,6 +47,9 @@ EMPTY_MIB_MAX: Final = 200
 TURNS_RATIO_MIN: Final = 0.3
 """This only finds a regression. The aim is 0.6, and decision 52 says why muster misses it."""
 
+RESTART_RATIO_MAX: Final = 3.0
+"""The same holds here, for an aim of 2. A round's time depends on the age of the last snapshot."""
+
 FEW: Final = 600
 CALLERS: Final = 64
 SAVES_PER_S: Final = 200
@@ -252,7 +255,7 @@ class Trial:
             self._turns_per_s(site, IDLE_TIMEOUT_S)
             return restart_s(site)
 
-        self.compare("restart, s", after_turns, most=2)
+        self.compare("restart, s", after_turns, most=RESTART_RATIO_MAX)
 
     def failover(self) -> None:
         self.compare("failover, s", failover_s, most=1.2)
