@@ -135,6 +135,7 @@ def test_packet_body_survives_damage(data: st.DataObject) -> None:
     survives(lambda: decode_datagram(data.draw(damaged(body)), decode_any))
 
 
+@pytest.mark.slow
 @given(data=st.binary(max_size=300) | values.map(encode) | damaged(encode_hello(HELLO)))
 def test_hello_survives_anything(data: bytes) -> None:
     survives(lambda: decode_hello(data))
@@ -173,6 +174,7 @@ def test_a_diagnosis_survives_anything(data: bytes) -> None:
 payloads = st.lists(st.binary(min_size=1, max_size=100), max_size=5)
 
 
+@pytest.mark.slow
 @given(
     data=payloads.map(lambda sent: b"".join(frame(one, bytes_max=100) for one in sent)).flatmap(
         damaged

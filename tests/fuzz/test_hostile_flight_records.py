@@ -98,6 +98,7 @@ def test_any_bytes_are_read_or_refused(data: bytes) -> None:
     survives(data)
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.integers(0, len(VALID) - 1), st.integers(0, 255)), max_size=8))
 @settings(deadline=None)
 def test_changed_bytes_are_replayed_as_far_as_they_go(edits: list[tuple[int, int]]) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -38,6 +39,7 @@ def unevenness(found: dict[NodeId, float]) -> float:
     return sum(level**2 for level in found.values()) / (2 * STEP)
 
 
+@pytest.mark.slow
 @given(levels, instances)
 def test_each_move_is_worth_it(before: dict[NodeId, float], movable: list[Movable]) -> None:
     moves = arranged(before, STEP, movable, Memory())
@@ -45,6 +47,7 @@ def test_each_move_is_worth_it(before: dict[NodeId, float], movable: list[Movabl
     assert unevenness(before) - unevenness(after(before, moves)) >= GAIN_MIN * len(moves) - 1e-6
 
 
+@pytest.mark.slow
 @given(levels, instances, st.lists(st.integers(-1, 4), min_size=4, max_size=4))
 def test_no_host_is_full_after_a_plan(
     before: dict[NodeId, float], movable: list[Movable], free: list[int]
@@ -58,6 +61,7 @@ def test_no_host_is_full_after_a_plan(
         assert not came or capacity[node] + left - came >= 0
 
 
+@pytest.mark.slow
 @given(levels, instances)
 def test_after_a_plan_nothing_moves_on_or_back(
     before: dict[NodeId, float], movable: list[Movable]

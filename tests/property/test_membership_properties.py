@@ -104,11 +104,13 @@ def merge(left: Member, right: Member) -> Member:
     return left if left.supersedes(right) else right
 
 
+@pytest.mark.slow
 @given(members, members)
 def test_merge_is_commutative(left: Member, right: Member) -> None:
     assert merge(left, right) == merge(right, left)
 
 
+@pytest.mark.slow
 @given(members, members, members)
 def test_merge_is_associative(first: Member, second: Member, third: Member) -> None:
     assert merge(merge(first, second), third) == merge(first, merge(second, third))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -42,6 +43,7 @@ memories = st.builds(
 changes = st.lists(st.tuples(st.sampled_from(list(PROGRAMS)), st.integers(-2, 5)), max_size=20)
 
 
+@pytest.mark.slow
 @given(st.lists(hosts, min_size=1, max_size=6), changes, st.sets(st.sampled_from(NODES)), memories)
 def test_the_best_host_is_the_first_that_would_be_found_fit(
     renews: list[WorkerRenewal],

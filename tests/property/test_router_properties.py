@@ -35,6 +35,7 @@ def a_router(added: list[tuple[str, int, int]]) -> Router[int]:
     return router
 
 
+@pytest.mark.slow
 @given(routes, types)
 def test_the_router_finds_what_the_definition_finds(
     added: list[tuple[str, int, int]], name: str

@@ -25,6 +25,7 @@ NO_SIGNAL = re.compile(r'(?s)""".*?"""|\b(Notify|_notify|_?logger\.\w+|Rule)\(\s
 """Examples in docstrings, and lines of the log, have names of the same form."""
 
 
+@pytest.mark.slow
 def test_each_type_that_the_source_names_is_in_the_table() -> None:
     files = [path for tree in ("daemon", "protocol") for path in (ROOT / tree).rglob("*.py")]
     texts = [path.read_text() for path in files]

@@ -51,6 +51,7 @@ async def test_only_a_follower_with_a_watch_hears_of_each_commit_at_once(autojum
         assert min(await lags_s(cluster, leader, watched, other)) > AT_ONCE_S
 
 
+@pytest.mark.slow
 async def test_a_leader_that_has_started_later_than_a_watch_knows_of_it(autojump_clock):
     async with node_cluster(3) as cluster, trio.open_nursery() as nursery:
         await cluster.start()

@@ -42,6 +42,7 @@ async def founded(cluster: NodeCluster) -> None:
     await trio.sleep(5.0)
 
 
+@pytest.mark.slow
 async def test_healthy_members_reach_each_other_both_ways(autojump_clock: object) -> None:
     async with node_cluster(3) as cluster:
         await founded(cluster)
@@ -57,6 +58,7 @@ async def test_healthy_members_reach_each_other_both_ways(autojump_clock: object
                 assert (seen.twin, seen.namesake, seen.why) == ("", "", "")
 
 
+@pytest.mark.slow
 async def test_who_has_no_socket_to_probe_back_from_goes_on_and_says_so(
     autojump_clock: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -95,6 +97,7 @@ async def test_a_diagnosis_leaves_no_trace_in_the_membership(autojump_clock: obj
         assert all(not streams_of(sim).statistics().refused for sim in cluster.nodes)
 
 
+@pytest.mark.slow
 async def test_a_dead_member_and_an_address_without_a_node_are_refused(
     autojump_clock: object,
 ) -> None:
@@ -111,6 +114,7 @@ async def test_a_dead_member_and_an_address_without_a_node_are_refused(
         assert seen[two.name].stream == "fine"
 
 
+@pytest.mark.slow
 async def test_a_host_that_is_cut_off_is_seen_as_unresponsive_within_the_time(
     autojump_clock: object,
 ) -> None:
@@ -125,6 +129,7 @@ async def test_a_host_that_is_cut_off_is_seen_as_unresponsive_within_the_time(
         assert seen[three.name].told == "fine"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("narrow", "there", "back"), [(0, "small", "fine"), (1, "fine", "small")])
 async def test_a_narrow_path_is_distinguished_from_the_return_path(
     narrow: int, there: str, back: str, autojump_clock: object
@@ -139,6 +144,7 @@ async def test_a_narrow_path_is_distinguished_from_the_return_path(
         assert (seen.packets, seen.back_packets) == (there, back)
 
 
+@pytest.mark.slow
 async def test_clocks_that_differ_are_measured(autojump_clock: object) -> None:
     async with node_cluster(3) as cluster:
         await founded(cluster)
@@ -182,6 +188,7 @@ async def test_no_more_than_so_many_are_answered_at_a_time(autojump_clock: objec
         assert (await diagnosis(one))[two.name].told == "fine"
 
 
+@pytest.mark.slow
 async def test_nobody_is_made_to_knock_at_a_third_door(autojump_clock: object) -> None:
     async with node_cluster(3) as cluster:
         await founded(cluster)

@@ -55,6 +55,7 @@ async def test_a_death_and_an_election_are_reported_with_their_causes(
         assert numbers == list(range(1, len(numbers) + 1))
 
 
+@pytest.mark.slow
 async def test_a_start_after_a_kill_says_so_and_one_after_a_stop_does_not(
     autojump_clock: object,
 ) -> None:
@@ -80,6 +81,7 @@ async def test_a_start_after_a_kill_says_so_and_one_after_a_stop_does_not(
         ]
 
 
+@pytest.mark.slow
 async def test_the_quorum_is_reported_as_lost_and_regained(autojump_clock: object) -> None:
     async with node_cluster(3) as cluster:
         await cluster.start()
@@ -112,6 +114,7 @@ async def test_a_disk_that_takes_no_events_stops_nothing(autojump_clock: object)
         assert leader.is_up
 
 
+@pytest.mark.slow
 async def test_a_witness_keeps_events_and_the_leader_reports_when_it_is_called(
     autojump_clock: object,
 ) -> None:
@@ -144,6 +147,7 @@ async def first(items: AsyncGenerator[Any], count: int) -> list[Any]:
         return [await anext(stream) for _ in range(count)]
 
 
+@pytest.mark.slow
 async def test_events_are_asked_for_by_type_age_and_number_and_followed(
     autojump_clock: object,
 ) -> None:
@@ -185,6 +189,7 @@ async def test_a_node_without_a_log_or_a_flight_record_says_so(autojump_clock: o
         assert "muster_status" in (await seeing.debug_metrics(NoParams(), ME)).text
 
 
+@pytest.mark.slow
 async def test_a_monitor_at_debug_sees_what_is_on_the_bus_and_leaves_nothing_behind(
     autojump_clock: object,
 ) -> None:

@@ -17,6 +17,7 @@ from testkit.node_cluster import node_cluster, registry_of
 SESSION = "5" * 32
 
 
+@pytest.mark.slow
 async def test_only_a_member_that_is_gone_is_forgotten(autojump_clock: object) -> None:
     async with node_cluster(3) as cluster:
         await cluster.start()
@@ -72,6 +73,7 @@ async def test_more_candidates_than_expected_are_told_what_to_do(autojump_clock:
         )
 
 
+@pytest.mark.slow
 async def test_a_promise_is_voided_only_where_one_is_open(autojump_clock: object) -> None:
     async with node_cluster(3) as cluster:
         await cluster.start(cluster.nodes[0])
@@ -170,6 +172,7 @@ async def test_a_refusal_names_the_revisions_that_the_next_attempt_needs(
         assert caught.value.details == {"revision": 2}
 
 
+@pytest.mark.slow
 async def test_the_trail_says_who_asked_for_what_may_have_happened(autojump_clock: object) -> None:
     """The others are gone before they answer: it is in one log, and may become committed."""
     async with node_cluster(3) as cluster:

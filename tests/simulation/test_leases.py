@@ -81,6 +81,7 @@ async def test_only_a_leader_says_that_a_lease_has_ended(autojump_clock: object)
             other.components.consistency.voter.leasing.renew(Renew(ONE))
 
 
+@pytest.mark.slow
 async def test_changes_are_seen_at_once_on_every_node(autojump_clock: object) -> None:
     """The fourth node has no replica of the store."""
     heard: dict[str, list[tuple[int, str]]] = {}
@@ -122,6 +123,7 @@ async def test_a_key_that_is_attached_goes_with_its_lease(autojump_clock: object
         assert [(row.key, row.value) for row in rows] == [("b", b"by somebody else")]
 
 
+@pytest.mark.slow
 async def test_a_transaction_says_which_changes_it_has_made(autojump_clock: object) -> None:
     async with node_cluster(3) as cluster:
         await upgraded(cluster)

@@ -28,6 +28,7 @@ async def settled(cluster: NodeCluster) -> tuple[SimNode, SimNode, SimNode]:
     return leader, one, two
 
 
+@pytest.mark.slow
 async def test_a_follower_answers_as_soon_as_it_has_what_the_client_has_seen(
     autojump_clock: object,
 ) -> None:
@@ -48,6 +49,7 @@ async def test_a_follower_answers_as_soon_as_it_has_what_the_client_has_seen(
         assert (listed.outcome, [entry.value for entry in listed.entries]) == ("local", [b"19"])
 
 
+@pytest.mark.slow
 async def test_a_follower_that_is_cut_off_answers_only_what_it_knows(
     autojump_clock: object,
 ) -> None:
@@ -64,6 +66,7 @@ async def test_a_follower_that_is_cut_off_answers_only_what_it_knows(
             await read(two, new.revision)
 
 
+@pytest.mark.slow
 async def test_the_leader_answers_for_a_member_without_a_replica_and_after_a_restore(
     autojump_clock: object,
 ) -> None:
@@ -79,6 +82,7 @@ async def test_the_leader_answers_for_a_member_without_a_replica_and_after_a_res
         assert (result.outcome, result.revision) == ("committed", written.revision)
 
 
+@pytest.mark.slow
 async def test_a_voter_that_does_not_know_what_is_committed_does_not_answer(
     autojump_clock: object,
 ) -> None:
@@ -97,6 +101,7 @@ async def test_a_voter_that_does_not_know_what_is_committed_does_not_answer(
         assert await read(one, 0) == ("local", b"v")
 
 
+@pytest.mark.slow
 async def test_who_gets_a_lock_hears_of_all_that_was_written_under_it(
     autojump_clock: object,
 ) -> None:

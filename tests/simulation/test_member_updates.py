@@ -118,6 +118,7 @@ def test_only_changed_members_start_whatever_came_before(monkeypatch, tmp_path, 
     assert not stack.hosts.stored().updates
 
 
+@pytest.mark.slow
 def test_a_manual_rollback_is_in_place_and_a_restart_is_not(monkeypatch, tmp_path):
     stack = Stack(monkeypatch, tmp_path)
     assert "change web (this affects only app):" in stack.apply(app=1).out
@@ -128,6 +129,7 @@ def test_a_manual_rollback_is_in_place_and_a_restart_is_not(monkeypatch, tmp_pat
     assert stack.started() == Counter(NAMES)
 
 
+@pytest.mark.slow
 def test_a_rollback_with_data_stops_all_but_a_later_restart_is_not_gated(monkeypatch, tmp_path):
     stack = Stack(monkeypatch, tmp_path, VOLUME + ROLLBACK)
     done = stack.apply(app=1)
@@ -140,6 +142,7 @@ def test_a_rollback_with_data_stops_all_but_a_later_restart_is_not_gated(monkeyp
     assert not stack.hosts.order.data.is_trial
 
 
+@pytest.mark.slow
 def test_old_code_never_returns_to_data_that_a_replaced_member_has_had(monkeypatch, tmp_path):
     stack = Stack(monkeypatch, tmp_path, VOLUME)
     assert stack.apply(app="hangs").code == 1
@@ -151,6 +154,7 @@ def test_old_code_never_returns_to_data_that_a_replaced_member_has_had(monkeypat
     assert tags_of(stack.hosts.order)["app"] == "fails"
 
 
+@pytest.mark.slow
 def test_an_updated_group_moves_with_its_new_version(monkeypatch, tmp_path):
     stack = Stack(monkeypatch, tmp_path, VOLUME)
     assert stack.apply(app=1).code == 0

@@ -39,6 +39,7 @@ async def test_a_leader_reports_how_far_its_followers_are(autojump_clock: object
             assert not any(name.startswith("muster_raft_follower") for name in scraped(node))
 
 
+@pytest.mark.slow
 async def test_a_node_reports_its_standing(autojump_clock: object) -> None:
     async with node_cluster(3) as cluster:
         await cluster.start()
@@ -82,6 +83,7 @@ async def test_a_metric_that_cannot_be_read_takes_no_other_with_it(
         assert "muster_uptime_seconds" in samples
 
 
+@pytest.mark.slow
 async def test_syncs_and_commits_are_counted_by_how_long_they_took(autojump_clock: object) -> None:
     async with node_cluster(3) as cluster:
         await cluster.start()

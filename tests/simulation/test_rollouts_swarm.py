@@ -142,6 +142,7 @@ def test_the_running_version_does_not_stop_while_no_host_can_keep_its_snapshot()
     assert (len(story.cluster.epochs), story.rollout.verdicts[2].state) == (1, "rolled-back")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("deployments", [1, 2])
 @pytest.mark.parametrize("dead", [0, 1])
 def test_the_death_of_one_host_with_the_snapshot_does_not_block_the_rollback(dead, deployments):
@@ -153,6 +154,7 @@ def test_the_death_of_one_host_with_the_snapshot_does_not_block_the_rollback(dea
     assert story.code == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dead", range(3))
 def test_a_rollout_survives_any_host_that_dies_while_the_old_version_stops(dead):
     story = Story()
@@ -162,6 +164,7 @@ def test_a_rollout_survives_any_host_that_dies_while_the_old_version_stops(dead)
     assert (story.code, story.rollout.state) == (2, "healthy")
 
 
+@pytest.mark.slow
 def test_a_rollback_waits_for_the_only_host_with_the_snapshot():
     story = Story(hosts=2)
     story.deploy("hangs")
@@ -175,6 +178,7 @@ def test_a_rollback_waits_for_the_only_host_with_the_snapshot():
     assert story.code == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_gone_on", [False, True])
 def test_a_recovered_cluster_finishes_a_rollback_unless_the_hosts_are_further(has_gone_on):
     story = Story()
@@ -190,6 +194,7 @@ def test_a_recovered_cluster_finishes_a_rollback_unless_the_hosts_are_further(ha
     assert (story.code, story.rollout.state) == (0, "healthy")
 
 
+@pytest.mark.slow
 def test_a_version_on_trial_is_rolled_back_on_a_host_that_is_drained():
     story = Story()
     story.deploy("hangs")
@@ -219,6 +224,7 @@ def test_the_snapshot_outlasts_many_interrupted_trials():
     assert story.code == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [9, 116, 741])
 def test_a_seed_that_once_failed(seed):
     """9: two instances that never got healthy waited for each other. 116: the kept snapshot was no

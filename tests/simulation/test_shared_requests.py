@@ -26,6 +26,7 @@ async def put(sim: SimNode, key: str, kind: str = "value", /, **parts: str) -> N
     await ask(sim, "shared.put", key=key, type=kind, parts=given)
 
 
+@pytest.mark.slow
 async def test_hosts_that_write_without_knowing_of_each_other_are_in_conflict(
     autojump_clock: object,
 ) -> None:
@@ -71,6 +72,7 @@ async def test_nothing_is_lost_if_the_daemon_stops_gracefully(autojump_clock: ob
         assert (await ask(one, "shared")).keys[0].text == "3"
 
 
+@pytest.mark.slow
 async def test_a_host_that_leaves_says_how_many_changes_only_it_has(
     autojump_clock: object,
 ) -> None:

@@ -31,6 +31,7 @@ def subjects_of(sim: SimNode, kind: str) -> list[Any]:
     return [event.subject for event in sim.running.event_store.events() if event.kind == kind]
 
 
+@pytest.mark.slow
 async def test_every_member_knows_how_far_the_others_are(autojump_clock: object) -> None:
     async with node_cluster(3) as cluster:
         one, two, three = cluster.nodes
@@ -80,6 +81,7 @@ async def test_members_that_lose_packets_in_one_direction_are_named(
         assert subjects_of(two, "link.lost") == []
 
 
+@pytest.mark.slow
 async def test_streams_take_the_direct_route_soon_after_it_is_repaired(
     autojump_clock: object,
 ) -> None:

@@ -85,6 +85,7 @@ class Ledgers(Ledger):
 EACH = pytest.mark.parametrize("who", [("ledger",), ("ledgers", "anna")])
 
 
+@pytest.mark.slow
 @EACH
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(seed, marks=pytest.mark.thorough) for seed in range(1, 8))]
@@ -141,6 +142,7 @@ def test_an_agent_ends_although_one_save_cannot_delete_all_its_entries(who, dies
     simulate(scenario)
 
 
+@pytest.mark.slow
 @EACH
 def test_events_wait_while_a_save_is_full(who):
     """More changes come at once than fit one save, by calls and by planned actions."""

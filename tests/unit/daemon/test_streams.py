@@ -77,6 +77,7 @@ async def all_of(items):
     return [item async for item in items]
 
 
+@pytest.mark.slow
 async def test_items_are_typed_and_pulls_save_nothing(autojump_clock):
     async with Cluster(Source) as cluster:
         source = cluster.agent("source", "a")

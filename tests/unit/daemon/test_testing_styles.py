@@ -63,6 +63,7 @@ def test_the_clock_moves_only_as_far_as_the_test_asks():
         assert cluster.state("single") == State(1)
 
 
+@pytest.mark.slow
 def test_a_job_takes_real_time_while_the_test_waits_for_its_result():
     async def send(job):
         await asyncio.sleep(0.2)
@@ -79,6 +80,7 @@ def test_a_job_takes_real_time_while_the_test_waits_for_its_result():
     asyncio.run(scenario())
 
 
+@pytest.mark.slow
 def test_threads_share_a_blocking_cluster_beside_another_one():
     def add_all(_):
         with Cluster(Single) as cluster, ThreadPoolExecutor(8) as threads:

@@ -178,6 +178,7 @@ def test_the_calls_of_many_traces_share_a_chunk_that_fits_a_job():
     assert JOB_BYTES_MAX / 2 < len(encode(chunk)) <= JOB_BYTES_MAX
 
 
+@pytest.mark.slow
 def test_muster_never_imports_opentelemetry_by_itself():
     code = """
 import sys, muster.agents.pool.child, muster.agents.process.process, muster.api.http.app

@@ -24,6 +24,7 @@ def test_what_was_written_is_read() -> None:
     assert [payload[:1] for _, payload in found] == [bytes([i]) for i in range(1, 20)]
 
 
+@pytest.mark.slow
 def test_a_file_cut_anywhere_is_sound_up_to_the_record_that_was_cut() -> None:
     for size in range(len(FILE)):
         whole = sum(end <= size for end in ENDS) - 1

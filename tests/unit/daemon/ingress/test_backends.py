@@ -51,6 +51,7 @@ def overview(model):
     return trio.run(partial(model.overview, deadline=0))
 
 
+@pytest.mark.slow
 def test_a_backend_leaves_its_route_before_it_is_stopped(model):
     put(model, "shop", SHOP)
     model.run(10)

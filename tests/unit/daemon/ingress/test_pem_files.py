@@ -14,6 +14,7 @@ from testkit.routed_sites import self_signed
 pytestmark = pytest.mark.skipif(not shutil.which("openssl"), reason="needs openssl")
 
 
+@pytest.mark.slow
 def test_one_file_from_windows_gives_the_same_as_two(tmp_path):
     chain, key = self_signed(tmp_path, "DNS:a.test")
     both = tmp_path / "both.pem"
@@ -24,6 +25,7 @@ def test_one_file_from_windows_gives_the_same_as_two(tmp_path):
     ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(both)
 
 
+@pytest.mark.slow
 def test_files_with_which_caddy_would_not_start_are_refused(tmp_path):
     chain, key = self_signed(tmp_path, "DNS:a.test")
     _, other = self_signed(tmp_path, "DNS:b.test")

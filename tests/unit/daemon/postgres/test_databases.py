@@ -187,6 +187,7 @@ async def test_a_drain_leaves_two_current_servers(site: Site) -> None:
     await site.daemon.ask("hosts.drain", node=site.hosts[0], vote=False)
 
 
+@pytest.mark.slow
 async def test_a_restart_waits_for_each_standby_and_takes_the_primary_last(site: Site) -> None:
     await site.daemon.ask("programs.restart", name="db")
     for count in (1, 2, 3):

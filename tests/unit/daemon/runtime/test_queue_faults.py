@@ -54,6 +54,7 @@ class Consumers:
         await self.call("end", ended=ended)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_saved", [False, True])
 def test_a_host_that_dies_at_any_save_loses_no_job_and_begins_none_twice(is_saved: bool) -> None:
     async def scenario(save: int) -> None:

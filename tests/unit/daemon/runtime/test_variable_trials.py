@@ -194,6 +194,7 @@ def test_a_page_with_all_its_results_shrinks_and_still_knows_them():
     assert [len(page) for page in pages.values()] == [1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_entries", [True, False])
 def test_a_full_ledger_refuses_old_trials_and_counts_none_twice(monkeypatch, has_entries):
     monkeypatch.setattr(trial_ledger, "PAGE_TRIALS", 8)
@@ -242,6 +243,7 @@ def test_a_merge_counts_each_result_of_both_sides_once(strategy):
     simulate(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("strategy", "bytes_max"), [(None, 170_000), (BANDIT, 20_000)])
 def test_long_prompts_fit_the_state_and_leave_the_ids_short(strategy, bytes_max):
     prompts = [f"{'Be brief. ' * 1_000}{number}" for number in range(30)]

@@ -80,6 +80,7 @@ async def hosts(nursery: trio.Nursery, tmp_path: Path) -> dict[str, Host]:
     return found
 
 
+@pytest.mark.slow
 async def test_two_workers_get_the_ends_of_one_connection_and_lose_no_byte(
     hosts: dict[str, Host], nursery: trio.Nursery
 ) -> None:

@@ -350,6 +350,7 @@ def what_a_start_finds(directory: Directory) -> tuple[str, int, int, tuple[Voter
     return survey.cluster, survey.last_index, survey.revision, survey.voters, survey.keys
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("snapshot_at", [0, 7])
 def test_every_crash_of_a_recovery_leaves_the_old_state_or_the_new_one(snapshot_at: int) -> None:
     files = disk_with({}).mount()

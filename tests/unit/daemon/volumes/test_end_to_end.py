@@ -80,6 +80,7 @@ def test_a_replica_is_complete_whenever_its_receiver_dies(tmp_path: Path, seed: 
         assert found is None or view(metadata.directory) == views[newest.number]
 
 
+@pytest.mark.slow
 def test_a_receiver_ends_with_its_worker_that_has_not_read_all(tmp_path: Path) -> None:
     """Otherwise, it would hold the lock of the directory for ever."""
     (tmp_path / "source").mkdir()

@@ -53,6 +53,7 @@ def succeeds(value, rng):
     return rng.random() < RATES[value]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at_a_time", [1, 50])
 def test_the_best_of_four_gets_95_percent_of_requests_801_to_1000(at_a_time):
     def run(seed):
@@ -62,6 +63,7 @@ def test_the_best_of_four_gets_95_percent_of_requests_801_to_1000(at_a_time):
     assert statistics.median(run(seed).share("d") for seed in range(20)) >= 0.95
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("half_life", "follows"), [(200, True), (None, False)])
 def test_only_a_fading_bandit_notices_that_a_bad_option_has_become_the_best(half_life, follows):
     def changed(value, rng):
@@ -81,6 +83,7 @@ def test_numbers_in_any_unit_are_minimized(unit, offset):
     assert (run.best, run.share("a") > 0.9) == ("a", True)
 
 
+@pytest.mark.slow
 def test_a_composite_gives_a_bad_prompt_up_and_finds_a_good_temperature():
     def rate(value):
         return RATES[value["prompt"]] - 0.6 * (value["temperature"] - 0.3) ** 2

@@ -1,5 +1,6 @@
 """The entries of an agent: all that is taken back, and all that a save writes."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -9,6 +10,7 @@ CHANGES = st.tuples(st.just("change"), st.sampled_from("abc"), st.sampled_from([
 STEPS = st.lists(CHANGES | st.sampled_from(["keep", "undo", "take", "saved", "refused"]))
 
 
+@pytest.mark.slow
 @given(STEPS)
 def test_entries_are_as_the_store_and_all_kept_events_say(steps):
     """A model with whole copies does the same."""

@@ -141,6 +141,7 @@ class _Known:
         self.fresh: list[tuple[str, int]] = []
 
 
+@pytest.mark.slow
 @given(STEPS)
 def test_no_job_is_lost_or_with_two_consumers_and_each_attempt_is_another_one(steps):
     world = World()
@@ -161,6 +162,7 @@ def test_no_job_is_lost_or_with_two_consumers_and_each_attempt_is_another_one(st
     assert world.queue.view("", 0, world.now, 0.0).counts["done"] == len(world.entries)
 
 
+@pytest.mark.slow
 @given(STEPS)
 def test_the_index_is_as_if_made_anew(steps):
     world = World()

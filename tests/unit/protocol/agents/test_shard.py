@@ -1,5 +1,6 @@
 """Which agents of a shard are awake."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -86,6 +87,7 @@ def test_a_late_list_does_not_replace_what_is_known():
     assert agents.step(now=10.0, wall=1500.0, is_idle=always) == (Wake("ben"),)
 
 
+@pytest.mark.slow
 @given(due=st.dictionaries(st.text(min_size=1), st.floats(0, 100), max_size=100))
 def test_all_overdue_agents_wake_in_batches(due):
     agents = AwakeAgents(awake_max=8)

@@ -76,6 +76,7 @@ def healthy(draw: random.Random) -> Callable[[float], Reading]:
     return read
 
 
+@pytest.mark.slow
 def test_a_healthy_host_is_quiet_for_three_days() -> None:
     host = Host(step_s=120.0)
     assert host.run(3 * DAY, healthy(random.Random(1))) == []
@@ -129,6 +130,7 @@ def test_names_in_the_tables_are_those_of_signs() -> None:
     assert {rule.sign for rule in RULES} <= NEXT_STEPS.keys()
 
 
+@pytest.mark.slow
 def test_a_leak_is_announced_with_its_end() -> None:
     """The memory fills within eight hours. The problem comes back only when it is more severe."""
     host = Host()
@@ -139,6 +141,7 @@ def test_a_leak_is_announced_with_its_end() -> None:
     ]
 
 
+@pytest.mark.slow
 def test_a_forecast_covers_the_end_in_spite_of_noise() -> None:
     draw = random.Random(2)
     host = Host(step_s=120.0)
@@ -153,6 +156,7 @@ def test_a_forecast_covers_the_end_in_spite_of_noise() -> None:
     assert found.earliest_s < DAY / 4 < found.latest_s < 2 * found.earliest_s
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("every_s", [DAY, 7 * DAY])
 def test_a_backup_is_announced_if_it_grows_much(every_s: float) -> None:
     """The host is new at the first one, so only its memory counts. The second one needs a little

@@ -75,6 +75,7 @@ def test_the_next_owner_of_an_address_waits_whatever_its_host_and_port():
     assert [(run.name, run.delay_s) for run in cluster.launches] == [("b", 0.0)]
 
 
+@pytest.mark.slow
 def test_a_site_does_not_stop_for_a_trial_that_could_not_start():
     cluster = serving(ingress=INGRESS, wiki=site("wiki"))
     cluster.fronts[0].hangs_until = cluster.heap.now + 9.0
@@ -104,6 +105,7 @@ def acknowledge_names(cluster):
     cluster.ask(names=True, receipt=Receipt(session, stamp))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_dead", [False, True])
 def test_a_trial_waits_for_dns_but_not_for_ever(is_dead):
     cluster = serving(wiki=site("wiki", prefer=("h1",)))

@@ -38,6 +38,7 @@ commands = st.builds(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(commands, max_size=40))
 def test_the_fingerprint_is_that_of_the_state_however_it_came_about(given: list[Command]) -> None:
     registry = Registry(sessions_max=2)
@@ -79,6 +80,7 @@ def test_the_fingerprint_of_a_state_is_the_same_in_all_versions() -> None:
     assert registry.fingerprint().hex() == "9b647d227ed5567d23276221eee6c69c"
 
 
+@pytest.mark.slow
 @given(st.lists(commands, max_size=20), st.lists(commands, max_size=20))
 def test_other_states_have_other_fingerprints(one: list[Command], two: list[Command]) -> None:
     registries = Registry(), Registry()

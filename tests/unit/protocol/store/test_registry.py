@@ -205,6 +205,7 @@ def test_a_new_request_of_a_forgotten_session_is_applied() -> None:
     assert isinstance(client.again(Put("a", b"2")), Done)
 
 
+@pytest.mark.slow
 def test_what_was_forgotten_survives_a_snapshot() -> None:
     registry = Registry()
     client = Client(registry)

@@ -140,6 +140,7 @@ def comparable(effects: Iterable[Effect]) -> list[object]:
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(40))
 def test_a_worker_does_the_same_with_changes_as_with_all_orders(seed: int) -> None:
     twins = Twins(seed)

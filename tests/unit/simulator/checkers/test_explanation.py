@@ -187,6 +187,7 @@ def history_of(kind: str, seed: int) -> list[Op]:
     return execute(random_steps(rng, kind, clients=5, count=count, lost=0.2), kind)
 
 
+@pytest.mark.slow
 @settings(deadline=None)  # a search takes what it takes
 @given(st.data(), st.sampled_from(KINDS), st.integers(0, 2**32))
 def test_what_may_be_left_out_makes_nothing_wrong(
@@ -203,6 +204,7 @@ def test_what_may_be_left_out_makes_nothing_wrong(
     assert check_key(MODELS[kind], rest).verdict is Verdict.LINEARIZABLE
 
 
+@pytest.mark.slow
 @settings(deadline=None)  # a search takes what it takes
 @given(st.data(), st.sampled_from(KINDS), st.integers(0, 2**32))
 def test_an_explanation_is_wrong_and_part_of_the_history(

@@ -287,6 +287,7 @@ def tiny_histories(draw: st.DrawFn, kind: str) -> list[Op]:
     return history
 
 
+@pytest.mark.slow
 @settings(deadline=None)  # a search takes what it takes
 @given(st.data(), st.sampled_from(["register", "text"]))
 def test_it_agrees_with_who_tries_every_order(data: st.DataObject, kind: str) -> None:

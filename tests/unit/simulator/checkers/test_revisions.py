@@ -130,6 +130,7 @@ def test_what_really_happened_is_never_called_wrong(seed: int, lost: float) -> N
     assert lost or verdict is Verdict.LINEARIZABLE
 
 
+@pytest.mark.slow
 @settings(deadline=None)  # a search takes what it takes
 @given(st.data(), st.integers(0, 2**32), st.sampled_from([0.0, 0.2]))
 def test_it_agrees_with_the_search(data: st.DataObject, seed: int, lost: float) -> None:

@@ -49,6 +49,7 @@ def test_several_seeds_give_a_line_each(tmp_path: Path) -> None:
     assert [json.loads(line)["seed"] for line in outcome.out.splitlines()] == ["5", "6"]
 
 
+@pytest.mark.slow
 def test_what_does_not_recover_fails_and_says_how_to_repeat_it(tmp_path: Path) -> None:
     text = QUIET + "recover_s = 0.001\n[[fault]]\nat_s = 1\ndo = 'power-off'\nfor_s = 60\n"
     path = scenario(tmp_path, text)
@@ -68,6 +69,7 @@ def test_events_and_history_are_written_where_asked(tmp_path: Path) -> None:
     assert muster("check-history", str(history)).code == 0
 
 
+@pytest.mark.slow
 def test_the_nodes_run_with_the_users_settings(tmp_path: Path) -> None:
     config = tmp_path / "muster.toml"
     config.write_text('[cluster]\nsecret_file = "/nonexistent"\n[gossip]\nprobe_interval_s = 2.0\n')
@@ -104,6 +106,7 @@ def test_2_for_what_makes_no_sense(argv: tuple[str, ...]) -> None:
     assert outcome.stderr.startswith("muster: ")
 
 
+@pytest.mark.slow
 def test_the_command_that_repeats_a_run_can_be_pasted(tmp_path: Path) -> None:
     path = tmp_path / "with blanks.toml"
     path.write_text(

@@ -19,6 +19,7 @@ def test_a_setup_has_one_outcome() -> None:
     assert measure(STALLS) != measure(dataclasses.replace(STALLS, seed=2))
 
 
+@pytest.mark.slow
 def test_stalled_members_make_swim_fail_the_healthy_and_lifeguard_not() -> None:
     swim = measure(STALLS)
     lifeguard = measure(dataclasses.replace(STALLS, variant="Lifeguard"))
@@ -26,6 +27,7 @@ def test_stalled_members_make_swim_fail_the_healthy_and_lifeguard_not() -> None:
     assert lifeguard.fp == lifeguard.fp_healthy == 0
 
 
+@pytest.mark.slow
 def test_who_cannot_be_reached_for_long_is_failed_and_counted_apart() -> None:
     outcome = measure(STALLS)
     assert outcome.fp_sick > 0

@@ -64,6 +64,7 @@ def declare(daemon: ProgramsDaemon, name: str, program: Program, *, is_wanted: b
     store(daemon, PROGRAMS + name, record_bytes(replace(program, is_wanted=is_wanted)))
 
 
+@pytest.mark.slow
 async def test_the_agents_of_a_class_are_listed_page_by_page(daemon: ProgramsDaemon) -> None:
     declare(daemon, "cart", CARTS)
     keys = {f"{number}@example.org/ä" for number in range(1_500)}

@@ -304,6 +304,7 @@ def test_join_names_who_is_asked(daemon: FakeDaemon) -> None:
     assert (outcome.code, outcome.stderr) == (0, "")
 
 
+@pytest.mark.slow
 def test_join_fails_on_a_host_that_stays_a_cluster_of_its_own(
     daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -105,6 +105,7 @@ def real_muster(daemon: FakeDaemon, *words: str, **variables: str) -> str:
     return done.stdout
 
 
+@pytest.mark.slow
 def test_a_deeper_job_of_an_older_release_is_still_printed(daemon: FakeDaemon) -> None:
     data = msgspec.Raw(b"\x91" * 900 + b"\x01")
     view = QueueView({"waiting": 1}, 100, 0.0, [JobRow("7", "waiting", 0.0, data=data)])

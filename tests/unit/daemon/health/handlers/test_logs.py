@@ -52,6 +52,7 @@ async def served(path: Path, feed: LogFeed, nursery: trio.Nursery) -> ClientSess
     return ClientSession()
 
 
+@pytest.mark.slow
 async def test_a_slow_reader_gets_each_line_or_its_count_and_the_newest_at_last(
     tmp_path: Path, nursery: trio.Nursery
 ) -> None:

@@ -37,6 +37,7 @@ async def test_a_source_that_cannot_be_made_is_shown_as_failing(
         await source.find(ME)
 
 
+@pytest.mark.slow
 def test_a_node_without_sources_loads_none_of_their_modules() -> None:
     """Neither `zeroconf` nor `dns` costs memory on a node that does not use it."""
     program = "import sys, muster.membership.discovery.component; print(*sys.modules)"

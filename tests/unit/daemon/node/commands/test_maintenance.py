@@ -201,6 +201,7 @@ def test_a_daemon_of_before_the_upgrade_is_asked_as_it_knows_it(daemon: FakeDaem
     assert [params.will_stop for params in daemon.params("safe-to-stop")] == [True, False, False]
 
 
+@pytest.mark.slow
 def test_waiting_for_a_safe_moment_ends_with_the_answer_or_the_time(daemon: FakeDaemon) -> None:
     no = SafeToStopResult(node="1" * 32, safe=False, reason="n3 lacks 900 entries")
     yes = SafeToStopResult(node="1" * 32, safe=True, reason="all level")

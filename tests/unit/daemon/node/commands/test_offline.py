@@ -70,6 +70,7 @@ def test_an_existing_file_is_not_replaced(tmp_path: Path) -> None:
     assert "exists already" in outcome.stderr
 
 
+@pytest.mark.slow
 def test_a_redirected_secret_is_closed_to_others(tmp_path: Path) -> None:
     path = tmp_path / "secret"
     with path.open("wb") as output:

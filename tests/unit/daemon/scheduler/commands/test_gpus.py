@@ -34,6 +34,7 @@ def problems(cluster: ProgramsDaemon) -> list[str]:
     return [each.text for each in problems_of_programs(overview, wall=1e6)]
 
 
+@pytest.mark.slow
 def test_run_waits_for_the_jobs_before_it_and_that_is_no_problem(
     at: Muster, cluster: ProgramsDaemon
 ) -> None:
@@ -57,6 +58,7 @@ def test_what_waits_for_the_gpus_of_services_is_reported(
     assert "train: waiting for a free GPU, but services hold the GPUs" in problems(cluster)
 
 
+@pytest.mark.slow
 def test_a_rollout_that_waits_for_a_gpu_has_not_failed(at: Muster) -> None:
     serve(at, "web", "--on=h0")
     at(*job("train", 20, "-d"))
@@ -65,12 +67,14 @@ def test_a_rollout_that_waits_for_a_gpu_has_not_failed(at: Muster) -> None:
     assert serve(at, "web", "--gpus=1", "--on=h0", *options) == "h0"
 
 
+@pytest.mark.slow
 def test_a_version_is_healthy_although_one_instance_gets_no_gpu(at: Muster) -> None:
     serve(at, "other", "--gpus=1")
     serve(at, "web", "--gpus=1", "--replicas=2")
     assert json.loads(at("ps", "web", "--json").out)["programs"][0]["rollout"]["state"] == "healthy"
 
 
+@pytest.mark.slow
 def test_commands_know_which_gpus_are_in_use(
     at: Muster, cluster: ProgramsDaemon, daemon: FakeDaemon
 ) -> None:
@@ -108,6 +112,7 @@ def test_an_instance_that_ran_on_without_a_quorum_keeps_its_gpu(
     assert host.processes == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("count", "why"), [(1, "other services hold"), (2, "has only 1 GPU")])
 def test_run_says_soon_that_a_new_version_cannot_get_its_gpus(
     at: Muster, count: int, why: str

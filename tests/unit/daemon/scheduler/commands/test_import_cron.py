@@ -53,6 +53,7 @@ JOBS = st.builds(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=20)
 @given(st.lists(JOBS, min_size=1, max_size=4, unique_by=str.strip), JOBS)
 def test_a_new_line_below_changes_no_program(jobs: list[str], new: str) -> None:
@@ -176,6 +177,7 @@ def test_a_file_of_another_encoding_is_refused(tmp_path: Path) -> None:
     assert f"{file}:2: not UTF-8 text" in muster("import-cron", str(file)).stderr
 
 
+@pytest.mark.slow
 def test_jobs_run_when_debians_cron_would_run_them() -> None:
     crontab = "".join(f"{when} /srv/x {number}\n" for number, when in enumerate(OF_CRON))
     found = {}

@@ -638,6 +638,7 @@ def test_a_move_takes_the_chosen_instance(at: Muster, daemon: FakeDaemon, option
     assert [params.copy for params in daemon.params("programs.move")] == ["1"]
 
 
+@pytest.mark.slow
 def test_a_move_returns_when_the_program_runs_there(at: Muster, cluster: ProgramsDaemon) -> None:
     node = serve(at)
     there = "h0" if node != "h0" else "h1"
@@ -651,6 +652,7 @@ def test_a_move_returns_when_the_program_runs_there(at: Muster, cluster: Program
     assert at("move", "web", "--to", "h9").code == 5
 
 
+@pytest.mark.slow
 def test_rebalance_moves_what_it_has_shown(at: Muster) -> None:
     assert "nothing to move" in at("rebalance").out
     for host in ("h1", "h2"):
@@ -719,6 +721,7 @@ def test_a_drain_waits_for_a_job(at: Muster, cluster: ProgramsDaemon) -> None:
     assert cluster.cluster.heap.now > 100.0
 
 
+@pytest.mark.slow
 def test_a_job_that_hangs_promises_no_run_and_holds_no_drain(
     at: Muster, cluster: ProgramsDaemon
 ) -> None:
@@ -869,6 +872,7 @@ def test_a_file_that_is_interrupted_names_what_is_missing(
     assert "not changed yet: db; repeat this command" in outcome.stderr
 
 
+@pytest.mark.slow
 def test_a_file_gives_an_address_to_another_program(at: Muster, tmp_path: Path) -> None:
     file = tmp_path / "programs.toml"
     address = "address = '192.0.2.9/24'\n"

@@ -74,6 +74,7 @@ async def problems(daemon):
 # --- trials ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", BAD)
 async def test_a_failed_version_is_rolled_back_and_the_other_instances_never_stop(daemon, command):
     options = {"replicas": 3, "on_failure": "rollback", "healthy_within_s": 20.0}
@@ -220,6 +221,7 @@ async def test_a_manual_rollback_uses_the_hosts_that_a_restore_has_renamed(daemo
     assert (program.number, program.on, program.prefer) == (1, ("h1",), ("h1",))
 
 
+@pytest.mark.slow
 async def test_a_restore_renames_the_hosts_of_the_good_version_behind_a_failed_one(daemon):
     await deploy(daemon, "one", on=("h0",))
     await deploy(daemon, *CRASHES, on=("h0",))
@@ -294,6 +296,7 @@ async def test_the_setting_is_the_default_where_it_can_work(daemon):
 # --- the history ----------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_the_history_has_five_declarations_and_never_drops_the_good_one(daemon):
     await deploy(daemon, "one", on_failure="rollback")
     for number in range(7):
@@ -320,6 +323,7 @@ async def test_the_history_names_the_members_that_have_changed(daemon):
     assert second.changes == ["member app"]
 
 
+@pytest.mark.slow
 async def test_each_rollback_goes_further_back_and_skips_failed_versions(daemon):
     for command in (("one",), CRASHES, ("three",), ("four",)):
         await deploy(daemon, *command, for_s=10.0)
@@ -450,6 +454,7 @@ async def test_the_slow_start_of_a_group_does_not_count_as_time_that_it_has_run(
     assert await states(daemon) == ({1: "healthy", 2: "rolled-back"}, 1)
 
 
+@pytest.mark.slow
 async def test_retries_of_a_bad_release_leave_the_good_ones_in_the_history(daemon):
     for command in [("one",), ("two",), *[CRASHES] * 11]:
         await deploy(daemon, *command, on_failure="rollback", for_s=20.0)

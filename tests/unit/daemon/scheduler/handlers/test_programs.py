@@ -319,6 +319,7 @@ async def test_a_program_with_a_schedule_waits_for_it_and_runs_when_asked(
     assert shown.copies[0].ended.code == 3
 
 
+@pytest.mark.slow
 async def test_a_held_schedule_stays_held_when_it_is_declared_again(
     daemon: ProgramsDaemon,
 ) -> None:
@@ -480,6 +481,7 @@ async def troubles(daemon: ProgramsDaemon) -> list[str]:
     return [f"{each.severity.value}: {each.text}" for each in found]
 
 
+@pytest.mark.slow
 async def test_the_list_of_troubles_says_what_programs_wait_for(daemon: ProgramsDaemon) -> None:
     await put(daemon)
     await put(daemon, "nightly", cron="@daily")

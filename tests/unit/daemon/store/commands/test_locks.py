@@ -65,6 +65,7 @@ def test_a_command_inherits_an_access_token_with_a_line_break(
     assert ended.stdout == "muster_1\n"
 
 
+@pytest.mark.slow
 def test_a_lock_below_itself_is_refused(locks: FakeDaemon) -> None:
     again = f'"{sys.executable}" -m muster.control.cli.main lock a/b -- true'
     ended = run(locks, "lock", "a/b", "--", "sh", "-c", again)

@@ -137,6 +137,7 @@ def test_a_backup_of_no_time_is_refused(tmp_path: Path, wall: float) -> None:
         read_backup(path)
 
 
+@pytest.mark.slow
 def test_a_backup_is_checked_without_its_data_in_memory(tmp_path: Path) -> None:
     registry = Registry()
     for number in range(100):

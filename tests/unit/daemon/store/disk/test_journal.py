@@ -618,6 +618,7 @@ def test_the_superblock_comes_back_and_damage_is_refused(files: DiskFiles, tmp_p
         read_superblock(files)
 
 
+@pytest.mark.slow
 def test_what_no_snapshot_shortens_is_bounded_by_images(files: DiskFiles) -> None:
     """Votes in term after term, and a tail that each new leader replaces."""
     journal = journal_with(files, 1, 1)

@@ -56,6 +56,7 @@ def with_hole(data: bytes, start: int, stop: int, *, garbage: int | None = None)
     return data[:start] + content + data[stop:]
 
 
+@pytest.mark.slow
 @given(start=st.integers(0, 1_999), length=st.integers(1, 3_000), garbage=st.booleans())
 @settings(max_examples=300)
 def test_a_hole_in_the_last_batch_is_torn_and_one_before_it_damage(

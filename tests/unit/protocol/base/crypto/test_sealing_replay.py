@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from muster_protocol.base.crypto.sealing import WINDOW_BITS, ReplayWindow
 
 
+@pytest.mark.slow
 @given(
     opened_at=st.integers(0, 2**48),
     steps=st.lists(st.integers(-3 * WINDOW_BITS, 3 * WINDOW_BITS), max_size=60),

@@ -197,6 +197,7 @@ FRAMES = st.one_of(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.sampled_from([A, B]), FRAMES), max_size=30))
 def test_no_promise_is_ever_taken_back(heard: list[tuple[NodeId, RaftFrame]]) -> None:
     bench = Bench()
