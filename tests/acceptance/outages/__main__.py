@@ -39,8 +39,9 @@ from systemd.report import Report
 from systemd.runner import passes, run_inside
 from systemd.trees import cache_directory
 
-FULL_CLUSTERS: Final = 7
-"""Each takes about a fifth of a core, and 18 of the 128 inotify instances that root usually has."""
+FULL_CLUSTERS: Final = 4
+"""Each takes 0.2 to 0.4 of a core, and 18 of the 128 inotify instances that root usually has. With
+more on two slow cores, a daemon needs so long to start that its programs are evicted."""
 FULL_AFTERMATH_S: Final = 15.0
 SHORT_AFTERMATH_S: Final = 8.0
 """The records go on for so long after the recovery, which must not stop programs either."""
