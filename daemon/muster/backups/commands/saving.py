@@ -209,7 +209,7 @@ def _needed_secret(state: Registry, sealed: list[str]) -> str:
     programs with secret files."""
     ids = sorted({sealed_with(item.value) for item in items(state.read, SECRETS)})
     if not ids:
-        return "the cluster secret (/etc/muster/secret)"
+        return "the cluster secret (by default in /etc/muster/secret)"
     what = f"the secret files of {listed(sealed)}" if sealed else "the API's CA"
     secret = f"the cluster secret with the id {' and '.join(ids)} (see muster keys list)"
     return f"{secret}, which alone opens {what}"
