@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from muster.control.cli import render
-from muster_protocol.programs.postgres.declaration import is_database
+from muster_protocol.programs.postgres.declaration import is_database, is_database_address
 from muster_protocol.programs.reasons import Code, code_of, detail_of
 from muster_protocol.programs.rollouts import UP_S
 from muster_protocol.scheduler.overview import SLOW_STOP_S
@@ -123,6 +123,8 @@ def _noted(row: ProgramRow, instance: InstanceRow) -> Activity | None:
         return Activity(
             name=name, text=instance.note, timeout_s=WORK_TIMEOUT_S if is_late else math.inf
         )
+    if is_database_address(row.program) and code_of(instance.reason) is Code.NO_OTHER_HOST:
+        return Activity(name=name, text="waiting for the next primary")
     is_in_image = row.program is not None and row.program.image_rules is not None
     size = instance.volume_bytes
     step = step_of(instance.reason, pulling=instance.pulling, size_bytes=size)

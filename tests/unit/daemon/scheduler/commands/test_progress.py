@@ -35,6 +35,8 @@ from muster_protocol.control.programs import (
     PutResult,
     RolloutRow,
 )
+from muster_protocol.programs.postgres.declaration import PRIMARY_LOCK
+from muster_protocol.programs.reasons import Cause
 from muster_protocol.programs.records import Health, Program, Task
 from testkit.commandline import Outcome, muster
 from testkit.fake_daemon import FakeDaemon, Stream, a_member, hello, refusal
@@ -304,6 +306,17 @@ def test_a_drain_waits_until_its_programs_work_elsewhere(
     assert len(daemon.params("programs.list")) == len(steps)
     assert (outcome.code, outcome.out) == (code, "" if code else "n2 is empty\n")
     assert ("do not work elsewhere yet: web" in outcome.stderr) == bool(code)
+
+
+@pytest.mark.parametrize(("promotion_s", "code"), [(30, 0), (300, 1)])
+def test_a_drain_waits_for_the_next_primary_of_a_database(at, daemon, promotion_s, code):
+    address = Task(address="192.0.2.9/24", where=("flock", PRIMARY_LOCK))
+    staying = on("n2", note="it is not the primary", cause=Cause("no-other-host"), is_refused=True)
+    steps = [on("n2"), *[staying] * int(promotion_s / POLL_S), on("n1")]
+    daemon.answers("programs.list", *(web(each, task=address) for each in steps))
+    outcome = at("drain", "n2")
+    assert outcome.code == code
+    assert "waiting for the next primary" in outcome.stderr
 
 
 def test_a_drain_is_no_crash_of_a_program_that_has_failed_before(
