@@ -18,7 +18,7 @@ from acceptance.postgres.cluster import (
     Cluster,
     signal_all,
 )
-from acceptance.postgres.faults import PATRONI, power_cut_of_all
+from acceptance.postgres.faults import PATRONI, SUPERVISOR, power_cut_of_all
 from acceptance.postgres.ledger import ERRORS
 from acceptance.site.declarations import BASE, MOUNTS
 from acceptance.site.hosts import Host
@@ -96,10 +96,12 @@ def restart(cluster: Cluster) -> None:
 
 def frozen_patroni(cluster: Cluster) -> None:
     """Its server must have ended by the time at which another one could be promoted."""
-    primary = cluster.recovered()[0]
-    pid = primary.run(f"head -1 {DIRECTORY}/data/postmaster.pid").strip()
-    signal_all(primary, PATRONI, "STOP")
-    primary.until(lambda: not primary.path(f"/proc/{pid}/cwd").exists(), 18, "its server runs on")
+    for frozen in (PATRONI, f"{PATRONI}|{SUPERVISOR}"):
+        primary = cluster.recovered()[0]
+        pid = primary.run(f"head -1 {DIRECTORY}/data/postmaster.pid").strip()
+        directory = primary.path(f"/proc/{pid}/cwd")
+        signal_all(primary, frozen, "STOP")
+        primary.until(lambda link=directory: not link.exists(), 18, "its server runs on")
     cluster.recovered()
 
 

@@ -53,6 +53,7 @@ def postgres_command(command: ProcessSpec, task: Task, data_below: str) -> Proce
         argv=(sys.executable, "-Im", POSTGRES, "serve"),
         environment={**command.environment, **variables},
         stop_signal=signal.SIGTERM,  # only Patroni may stop PostgreSQL, and it needs its keys then
+        is_watchdog=True,
     )
 
 

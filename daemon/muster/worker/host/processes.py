@@ -146,6 +146,8 @@ class RunningCommand:
     async def wait(self) -> ExitStatus:
         code = await self._tree.first_ended()
         self.has_exited = True
+        if self.spec.is_watchdog:
+            self.kill()
         for guest in self._guests:
             guest.kill()
         for has_left in list(self._guests.values()):
@@ -155,7 +157,7 @@ class RunningCommand:
             await self._tree.all_ended()
         # The command has ended, but processes that it started in the background have not.
         if grace.cancelled_caught and not self._is_stopping:
-            reason = IN_BACKGROUND
+            reason = "" if code else IN_BACKGROUND  # a crash leaves processes behind, too
             self._tree.kill()
         await self._tree.all_ended()
         self._is_closed = True

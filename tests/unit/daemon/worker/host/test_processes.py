@@ -109,6 +109,26 @@ async def test_a_kill_ends_every_process(processes: Processes, shell: Shell) -> 
     await running.output.aclose()
 
 
+async def test_nothing_outlives_a_watchdog_that_dies_while_it_stops(processes, shell):
+    command = shell("trap 'kill -KILL $$' TERM; sleep 1000 & echo $!; wait")
+    running = processes.start(replace(command, stop_signal=signal.SIGTERM, is_watchdog=True))
+    (pid,) = await lines(running, 1)
+    running.ask_to_stop()
+    assert (await running.wait()).code == -signal.SIGKILL
+    assert not is_alive(int(pid))
+    await running.output.aclose()
+
+
+@pytest.mark.slow
+async def test_a_crash_is_not_blamed_on_the_processes_that_it_leaves(processes, shell):
+    running = processes.start(shell("sleep 1000 & echo $!; kill -KILL $$"))
+    (pid,) = await lines(running, 1)
+    ended = await running.wait()
+    assert (ended.code, ended.why) == (-signal.SIGKILL, "")
+    assert not is_alive(int(pid))
+    await running.output.aclose()
+
+
 async def test_a_command_that_goes_into_the_background_is_ended_with_a_hint(
     processes: Processes, shell: Shell
 ) -> None:
