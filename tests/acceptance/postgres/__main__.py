@@ -91,6 +91,8 @@ def parts_of(
 ) -> dict[str, Callable[[], object]]:
     size = SHORT if args.short else FULL
     seed = args.seed + PATRONIS.index(args.patroni)
+    # The size does not concern Patroni, and two large databases at once need 46 GB of disk.
+    backup_mb = size.backup_mb if args.patroni == "debian" else SHORT.backup_mb
     peer = functools.cache(lambda: comparison.Peer(cluster))
     return {
         "faults": lambda: faults.random_faults(report, cluster, size.faults, seed),
@@ -103,7 +105,7 @@ def parts_of(
         "old-copy": lambda: operations.old_copy(cluster),
         "lost-wal": lambda: operations.lost_wal(cluster),
         "replace": lambda: operations.replacement(cluster),
-        "backup": lambda: operations.backup(cluster, size.backup_mb),
+        "backup": lambda: operations.backup(cluster, backup_mb),
         "death": lambda: comparison.deaths(peer(), size.deaths),
         "drain": lambda: comparison.drains(cluster, peer(), size.drains),
         "pgbench": lambda: comparison.speed(cluster, peer(), size.benchmarks),
