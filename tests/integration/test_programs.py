@@ -14,7 +14,7 @@ from muster.node.commands.local_cluster import LocalCluster, LocalNode, ask, wai
 from muster_protocol.base import features
 from muster_protocol.control.programs import InstanceRow, StateResult
 from testkit.daemons import IN_TIME_S, answer_of, muster, with_workers
-from testkit.rolling import all_healthy, restart_one_by_one
+from testkit.rolling import is_back, restart_one_by_one
 from testkit.smtp_stub import SmtpStub
 
 pytestmark = pytest.mark.integration
@@ -86,8 +86,9 @@ def test_programs_of_a_backup_wait_until_somebody_resumes_them(
     muster(first, "store", "restore", file, "--yes", "--config", str(first.config_path))
     for node in hosts.nodes:
         node.start_host()
-    wait_for(lambda: all_healthy(hosts), 60.0, "not healthy")
+    wait_for(lambda: all(map(is_back, hosts.nodes)), 60.0, "not all hosts vote")
     wait_for(lambda: "muster resume" in muster(first, "status"), 30.0, "nobody says how to go on")
+    assert answer_of(first, "status").verdict == "DEGRADED"
     in_state(first, "waiting")
     assert "ON HOLD" in muster(first, "ps")
     muster(first, "resume")

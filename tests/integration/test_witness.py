@@ -109,6 +109,7 @@ def test_what_is_lost_with_a_node_is_said_and_the_other_one_recovered(
     other.start()
     witness.start()
     wait_for(lambda: verdict(other) == "HEALTHY", WAIT_TIMEOUT_S, "not recovered")
+    wait_for(lambda: verdict(witness) in ("HEALTHY", "DEGRADED"), WAIT_TIMEOUT_S, "it is not back")
     assert get(witness, "on both") == b"on both"
 
 
