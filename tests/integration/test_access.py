@@ -14,7 +14,7 @@ import pytest
 
 import muster
 from integration.conftest import fresh_network
-from muster.node.commands.local_cluster import LocalCluster, ask, wait_for
+from muster.node.commands.local_cluster import LocalCluster, wait_for
 from testkit import daemons
 
 pytestmark = [pytest.mark.integration, pytest.mark.thorough, pytest.mark.xdist_group("access")]
@@ -242,7 +242,7 @@ def test_a_cluster_without_programs_reseals_its_ca_and_a_reset_replaces_it(make_
         daemons.muster(node, "config", "reload")
 
     def is_resealed():
-        keys = ask(node, "keys")
+        keys = daemons.answer_of(node, "keys")
         return keys.files == keys.members[0].ids[:1]
 
     wait_for(is_resealed, 20.0, "the CA still has the old secret")

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from muster.client.errors import Unknown
-from muster.node.commands.local_cluster import LocalCluster, LocalNode, ask, wait_for
+from muster.node.commands.local_cluster import LocalCluster, LocalNode, wait_for
 from muster_protocol.control.programs import ProgramRow
-from testkit.daemons import IN_TIME_S, muster, with_workers
+from testkit.daemons import IN_TIME_S, answer_of, muster, with_workers
 
 pytestmark = pytest.mark.integration
 
@@ -41,7 +41,7 @@ KEYS = [f"customer{number}@example.org" for number in range(20)]
 
 
 def row_of(node: LocalNode, name: str) -> ProgramRow:
-    (row,) = (row for row in ask(node, "programs.list").programs if row.name == name)
+    (row,) = (row for row in answer_of(node, "programs.list").programs if row.name == name)
     return row
 
 

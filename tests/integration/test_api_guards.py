@@ -76,9 +76,10 @@ def test_a_secret_that_is_too_large_is_named(api, tmp_path, size):
 
 def test_the_status_warns_of_an_expiry_and_lost_locks_name_it(api):
     first, second = api.node.cluster.nodes
+    lifetime_s = 25  # the command has to start and take its lock in this time
     with first.client(IN_TIME_S) as admin:
-        admin.admin.create_token("idle", "use", expires_in_s=10)
-        token = admin.admin.create_token("ci", "use", expires_in_s=10).token
+        admin.admin.create_token("idle", "use", expires_in_s=lifetime_s)
+        token = admin.admin.create_token("ci", "use", expires_in_s=lifetime_s).token
 
     def warnings():
         with second.client(IN_TIME_S) as client:
@@ -86,7 +87,7 @@ def test_the_status_warns_of_an_expiry_and_lost_locks_name_it(api):
 
     async def hold():
         async with muster.connect(first.api_url, token=token) as client, client.lock("a"):
-            await trio.sleep(IN_TIME_S)
+            await trio.sleep(lifetime_s + 30)
 
     with ThreadPoolExecutor() as pool:
         library = pool.submit(trio.run, hold)

@@ -70,6 +70,8 @@ def test_hosts_with_names_form_a_cluster_as_soon_as_the_names_have_addresses(
     names.are(dict(zip(NAMES, map(cluster.host, (1, 2, 3)), strict=True)))
     cluster.wait_for_leader()
     wait_for(lambda: verdict(first) == "HEALTHY", IN_TIME_S, "not healthy")
+    # Another node may have found this one, whose own lookup still waits for its retry.
+    wait_for(lambda: source(first, "name two.test:7411").found, IN_TIME_S, "no address is shown")
     found = source(first, "name two.test:7411")
     assert (found.found, found.error) == ([f"{cluster.host(2)}:7411"], "")
 

@@ -184,7 +184,7 @@ def test_keys_have_raw_values_revisions_transactions_and_watches(hosts: list[Api
     outcomes = [api.ok("POST /v1/transactions", swap, idempotency_key=k) for k in "112"]
     assert [outcome["succeeded"] for outcome in outcomes] == [True, True, False]
     assert api(f"GET {path}").status == 404
-    with other.lines(f"/v1/watch?prefix=k/&after={page['revision']}&duration_s=0.5") as lines:
+    with other.lines(f"/v1/watch?prefix=k/&after={page['revision']}&duration_s=5") as lines:
         changes = [change for line in lines for change in line["changes"]]
     seen = {(each["key"], each["entry"] and each["entry"]["value"]) for each in changes}
     assert (len(changes), seen) == (3, {(key, "red"), ("k/new", "on"), (key, None)})

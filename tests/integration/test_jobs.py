@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from muster.node.commands.local_cluster import LocalCluster, LocalNode, ask
+from muster.node.commands.local_cluster import LocalCluster, LocalNode
 from muster_protocol.control.programs import InstanceRow
-from testkit.daemons import muster
+from testkit.daemons import answer_of, muster
 
 pytestmark = [pytest.mark.integration, pytest.mark.thorough]
 
@@ -19,7 +19,7 @@ def first(shared_hosts: LocalCluster) -> LocalNode:
 
 def copies(node: LocalNode, name: str) -> list[InstanceRow]:
     """The instances of a program, in the order of their slots."""
-    (row,) = [row for row in ask(node, "programs.list", 5.0).programs if row.name == name]
+    (row,) = [row for row in answer_of(node, "programs.list").programs if row.name == name]
     return list(row.copies)
 
 

@@ -60,7 +60,9 @@ def test_one_candidate_leads_at_a_time_and_others_see_it(
         rows = claims(node, "led", number + 1)
     assert [row.value for row in rows] == ["at n1", "at n2", "at n3"]
     assert [row.token > 0 for row in rows] == [True, False, False]
-    wait_for(diary.exists, IN_TIME_S, "the first command does not run")
+    wait_for(
+        lambda: diary.exists() and diary.read_text(), IN_TIME_S, "the first command does not run"
+    )
     begun[0].terminate()
     assert [process.wait(IN_TIME_S) for process in begun] == [143, 0, 0]
     lines = [line.split() for line in diary.read_text().splitlines()]
