@@ -273,8 +273,8 @@ def test_a_reload_takes_over_what_may_change_and_names_the_rest(lone_node: Local
         before.replace("[node]", '[log]\nlevel = "debug"\nformat = "json"\n[node]')
     )
     node.signal(signal.SIGHUP)
-    wait_for(lambda: "config.applied" in node.log(), IN_TIME_S, "nothing is taken over")
-    assert "config.needs.restart" in node.log()
+    wait_for(lambda: "config.needs.restart" in node.log(), IN_TIME_S, "no restart is asked for")
+    assert "config.applied" in node.log()
     assert "keys=['log.format']" in node.log().replace('"', "")
     with node.client() as client:
         for _ in range(3):

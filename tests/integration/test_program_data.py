@@ -85,7 +85,8 @@ def test_a_dead_host_keeps_what_the_replica_lacks(app: Counting) -> None:
     after = app.host(other_than=host.name)
     began = next(number for node, number in app.written() if node == after.name)
     assert safe < began <= last + 1
-    assert f"are missing, {host.name} keeps them" in muster(after, "moves")
+    loss = f"are missing, {host.name} keeps them"
+    wait_for(lambda: loss in muster(after, "moves"), IN_TIME_S, "the loss is not reported")
     host.start_host()
 
     def kept() -> list[str]:

@@ -160,6 +160,7 @@ def test_a_command_has_the_rights_of_may_and_not_those_of_its_user(node: LocalNo
 def test_members_and_health_commands_get_the_token(node: LocalNode, tmp_path: Path) -> None:
     whoami = f"{MUSTER} whoami | grep -q 'program.*pair'"
     member = f"""command = ["sh", "-c", "{whoami} && exec sleep 600"]\nhealth = "{whoami}"\n"""
+    member += 'health-timeout = "30s"\n'  # the check starts Python
     (tmp_path / "pair.toml").write_text(f'[pair]\nmay = "view"\n[[pair.members]]\n{member}')
     muster(node, "apply", "--yes", str(tmp_path / "pair.toml"))
     muster(node, "rm", "pair")

@@ -143,6 +143,7 @@ def test_a_group_starts_stops_and_moves_as_one(
 
 
 ORDERS = """
+import os
 import msgspec
 import muster
 import trio
@@ -160,7 +161,8 @@ def take(state, params, context):
 async def charge(state, params, context):
     with open("LEDGER", "a") as ledger:
         print(params.how, context.call_id, file=ledger, flush=True)
-    await trio.sleep(4.0)
+    while not os.path.exists("LEDGER.gate"):
+        await trio.sleep(0.05)
     return {"how": params.how}
 
 @muster.action(name="Paid", params=Order)
@@ -187,10 +189,13 @@ def test_planned_payments_outlive_their_host(hosts: LocalCluster, tmp_path: Path
     muster(first, "run", str(file))
     for how in ("Often", "Once"):
         muster(first, "call", "orders", "Take", f"how={how}")
-    wait_for(lambda: ledger.exists() and len(ledger.read_text().splitlines()) == 2, 3.0, "no pay")
-    (row,) = (row for row in ask(first, "programs.list").programs if row.name == "orders")
+    wait_for(
+        lambda: ledger.exists() and len(ledger.read_text().splitlines()) == 2, IN_TIME_S, "no pay"
+    )
+    (row,) = (row for row in answer_of(first, "programs.list").programs if row.name == "orders")
     host = next(node for node in hosts.nodes if node.name == row.copies[0].node)
     host.kill_host()
+    ledger.with_suffix(".gate").touch()
     other = next(node for node in hosts.nodes if node is not host)
     wait_for(lambda: orders(other).state["paid"] == ["Often"], 60.0, "no second try")
     lines = ledger.read_text().splitlines()

@@ -58,9 +58,7 @@ def cluster():
     with tempfile.TemporaryDirectory() as directory:
         Path(directory).chmod(0o755)
         with LocalCluster(Path(directory), 3, has_api=True, network=fresh_network()) as made:
-            for node in made.nodes:
-                node.start_host()
-            made.wait_for_leader()
+            daemons.with_workers(made)
             for node in made.nodes:
                 await_port(node.host, 7415)
             yield made

@@ -32,7 +32,8 @@ def test_a_host_that_is_alone_reads_and_writes_and_later_all_are_equal(
     one, two, three = cluster.nodes
     assert at(one, "shared", "add", "bans", "192.0.2.7", "192.0.2.8").code == 0
     assert at(two, "shared", "count", "visits", "3").code == 0
-    says(three, "get", "bans", out="192.0.2.7\n192.0.2.8\n")
+    for node in (two, three):
+        says(node, "get", "bans", out="192.0.2.7\n192.0.2.8\n")
     says(one, "get", "visits", out="3")
     seen = tmp_path / "seen"
     script = f'echo "$MUSTER_CHANGE" $(cat) >> {seen}'

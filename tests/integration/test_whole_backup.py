@@ -36,6 +36,16 @@ def until_members(node: LocalNode, number: int) -> None:
     wait_for(are_there, IN_TIME_S, "the hosts do not join")
 
 
+def until_workers_accept(node: LocalNode, name: str) -> None:
+    """Wait until each worker would take this volume. A cluster on hold lists no workers."""
+    with node.client(IN_TIME_S) as client:
+        wait_for(
+            lambda: {host.why_not for host in client.admin.volume_hosts(name).hosts} == {""},
+            IN_TIME_S,
+            "a worker refuses the program",
+        )
+
+
 def test_a_cluster_comes_back_on_hosts_with_other_names(
     make_cluster: Callable[..., LocalCluster], tmp_path: Path
 ) -> None:
@@ -70,6 +80,7 @@ def test_a_cluster_comes_back_on_hosts_with_other_names(
     for node in new.nodes:
         node.start_host()
     until_members(first, 2)
+    until_workers_accept(first, "app")
     assert "--rename n2=NEW" in muster(first, *restore, code=1)
     muster(first, *restore, "--skip", "app")
     assert "app: its volume is on m2" in muster(first, *restore, "--rename", "n2=m2")
@@ -110,12 +121,7 @@ def test_a_restore_sets_the_worker_up_and_prints_what_it_lacks(
     node.start_host()
     until_members(node, 1)
     assert "belongs to the first run" in muster(node, *restore, "--worker", code=2)
-    with node.client(IN_TIME_S) as client:
-        wait_for(
-            lambda: not client.admin.volume_hosts("app").hosts[0].why_not,
-            IN_TIME_S,
-            "the worker refuses the program",
-        )
+    until_workers_accept(node, "app")
 
 
 def test_an_export_yields_to_a_move_and_a_missing_volume_fails_the_backup(
@@ -184,9 +190,7 @@ def test_a_backup_leaves_out_a_volume_that_a_newer_version_may_have_migrated(
 def test_a_running_program_without_a_replica_is_exported_at_one_moment(
     make_cluster: Callable[..., LocalCluster], tmp_path: Path
 ) -> None:
-    (node,) = make_cluster(1).nodes
-    node.start_host()
-    until_members(node, 1)
+    node = with_workers(make_cluster(1))
     count = "while i=$((i+1)); do echo $i >>$MUSTER_DATA/n; echo $i >>$MUSTER_DATA_2/n; done"
     muster(node, "run", "--name", "app", *TWO, "--", "sh", "-c", count)
     top = node.directory / "data/srv"

@@ -99,7 +99,7 @@ def test_no_renewal_brings_an_address_back_during_the_last_snapshot(
     assert has_address(worker)
     stop = StopInstance("web", "0", 7)
     leader.order(stop, other)
-    leader.until(lambda renew: "bye" in worker.output("web"))
+    leader.until(lambda renew: "bye" in worker.output("web") and not has_address(worker))
     assert Phase.STOPPING in renew_twice(leader, stop, other), "it still waits for the other host"
     assert not has_address(worker)
 
