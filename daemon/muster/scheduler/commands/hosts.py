@@ -291,6 +291,7 @@ def _without_replica(context: Context, host: str, listed: ProgramsResult) -> lis
 
 def _drain(args: argparse.Namespace, context: Context) -> int:
     from muster.scheduler.commands.drained_blobs import until_blobs_copied
+    from muster.scheduler.commands.drained_databases import committing_on, until_committing
 
     context.require("hosts.drain")
     host = context.client.info(args.node).member.name
@@ -310,6 +311,7 @@ def _drain(args: argparse.Namespace, context: Context) -> int:
         if not args.yes and not context.is_confirmed(f"Stop {', '.join(bound)}?"):
             return Exit.FAILED
     vote = not args.no_vote
+    databases = committing_on(context, host, listed) if vote else []
     context.client.programs.drain(args.node, until_boot=args.until_boot, vote=vote)
     for name in bound:
         context.client.programs.stop(name)
@@ -319,6 +321,7 @@ def _drain(args: argparse.Namespace, context: Context) -> int:
     if any(row.program is not None and row.program.data for row in listed.programs):
         _await_trials(context, host)
     _until_drained(context, host, [row for row in listed.programs if row.name not in bound])
+    until_committing(context, host, databases)
     until_blobs_copied(context, host)
     context.show(DoneResult(message=f"{host} is empty"), render.done)
     return Exit.OK

@@ -124,7 +124,7 @@ def _noted(row: ProgramRow, instance: InstanceRow) -> Activity | None:
             name=name, text=instance.note, timeout_s=WORK_TIMEOUT_S if is_late else math.inf
         )
     if is_database_address(row.program) and code_of(instance.reason) is Code.NO_OTHER_HOST:
-        return Activity(name=name, text="waiting for the next primary")
+        return Activity(name=name, text="waiting for the next primary", detail=instance.note)
     is_in_image = row.program is not None and row.program.image_rules is not None
     size = instance.volume_bytes
     step = step_of(instance.reason, pulling=instance.pulling, size_bytes=size)

@@ -25,6 +25,7 @@ from muster.scheduler.commands.progress import Activity, Reporter, activity_of
 from muster_protocol.control.bases import DoneResult
 from muster_protocol.control.connection import Code
 from muster_protocol.control.methods import InfoResult
+from muster_protocol.control.postgres import DatabaseRow, DatabasesResult, ServerRow
 from muster_protocol.control.programs import (
     EndedRow,
     ExplainResult,
@@ -38,6 +39,7 @@ from muster_protocol.control.programs import (
 from muster_protocol.programs.postgres.declaration import PRIMARY_LOCK
 from muster_protocol.programs.reasons import Cause
 from muster_protocol.programs.records import Health, Program, Task
+from muster_protocol.programs.workloads import POSTGRES_COMMAND
 from testkit.commandline import Outcome, muster
 from testkit.fake_daemon import FakeDaemon, Stream, a_member, hello, refusal
 
@@ -317,6 +319,39 @@ def test_a_drain_waits_for_the_next_primary_of_a_database(at, daemon, promotion_
     outcome = at("drain", "n2")
     assert outcome.code == code
     assert "waiting for the next primary" in outcome.stderr
+    assert "it is not the primary" in outcome.stderr
+
+
+def database(primary="", synchronous=""):
+    servers = [ServerRow(node=synchronous, role="standby", replication="synchronous")]
+    row = DatabaseRow(
+        name="web", version=15, url="", primary=primary, servers=servers if synchronous else [],
+        is_writable=bool(synchronous), is_stopped=False, needs_recovery=False, is_restoring=False,
+        problems={},
+    )  # fmt: skip
+    return DatabasesResult(databases=[row])
+
+
+@pytest.mark.parametrize(
+    ("states", "options", "code"),
+    [
+        ([database("n2", "n1"), database(), database("n1"), database("n1", "n3")], (), 0),
+        ([database("n2", "n1"), database("n2", "n1"), database("n1")], (), 1),
+        ([database("n1", "n2"), database("n1")], (), 1),
+        ([database("n1", "n2"), database("n1")], ("--no-vote",), 0),
+        ([database("n1")], (), 0),  # this host was of no use to it before, either
+    ],
+)
+def test_a_drain_waits_until_a_database_commits_again(
+    at, daemon, clock, monkeypatch, states, options, code
+):
+    monkeypatch.setattr("muster.scheduler.commands.drained_databases.time", clock)
+    server = {"task": Task(command=POSTGRES_COMMAND), "everywhere": True}
+    daemon.answers("programs.list", web(on("n2"), **server), web(on("n1"), **server))
+    daemon.answers("postgres.list", *states)
+    outcome = at("drain", "n2", *options)
+    assert outcome.code == code
+    assert ("accept no commits yet: web" in outcome.stderr) == bool(code)
 
 
 def test_a_drain_is_no_crash_of_a_program_that_has_failed_before(
