@@ -42,6 +42,9 @@ MARGIN_S: Final = 4.0
 """The watchdog strikes so long before the TTL ends. The last request may follow the last renewal by
 one loop of Patroni."""
 
+TIMER_DELAY_S: Final = 1.5
+"""The kernel's timer strikes so long after the watchdog should have. This is within the margin."""
+
 
 class Patroni:
     """Keeps Patroni and its adapter running until `stop`."""
@@ -63,6 +66,7 @@ class Patroni:
         self._started_at = time.monotonic()
         argv = "patroni", str(self._place.runtime / "patroni.yml")
         environ = os.environ | libpq_variables(self._place)
+        environ.pop("PGPORT", None)  # a subscription without a port must still connect to 5432
         process = subprocess.Popen(argv, env=environ, stderr=subprocess.PIPE)  # noqa: S603 (fixed words)
         threading.Thread(target=_copy_log, args=[process.stderr], daemon=True).start()
         return process
@@ -70,19 +74,22 @@ class Patroni:
     def _watch(self) -> None:
         while not self._is_stopping.wait(POLL_INTERVAL_S):
             limit_s = self._ttl_s() - MARGIN_S
-            self._timer.set(time.clock_gettime(time.CLOCK_BOOTTIME) + limit_s)
             heard_at = self._adapter.heard_at
             deadline = heard_at + limit_s if heard_at else self._started_at + START_TIMEOUT_S
-            if time.monotonic() > deadline:
+            if (left_s := deadline - time.monotonic()) < 0:
                 log("Patroni does not respond, so it is killed together with PostgreSQL")
                 self._kill()
                 self._adapter.heard_at = None
+                left_s = limit_s
+            self._set_timer(min(limit_s, left_s + TIMER_DELAY_S))
             if (code := self._process.poll()) is not None:
                 log(f"Patroni has ended with {code}, and starts again")
                 time.sleep(RESTART_DELAY_S)  # one that fails at once must not take a whole core
                 self._adapter.is_restarting = self._adapter.heard_at is not None
                 self._process = self._start()
-        self._timer.set(None)
+
+    def _set_timer(self, delay_s: float) -> None:
+        self._timer.set(time.clock_gettime(time.CLOCK_BOOTTIME) + delay_s)
 
     def _ttl_s(self) -> int:
         entry = self.keys.newest.keys.get(CONFIG_KEY)
@@ -117,10 +124,12 @@ class Patroni:
         self._process.terminate()
         now = time.monotonic()
         left_s = (self._adapter.heard_at or now) + self._ttl_s() - MARGIN_S - now
+        self._set_timer(max(left_s, 0) + TIMER_DELAY_S)
         try:
             self._process.wait(min(left_s, STOP_TIMEOUT_S))
         except subprocess.TimeoutExpired:  # it may hang, and a second request does no harm
             signal_postmaster(self._place, signal.SIGINT)
+        self._timer.set(None)
         try:
             self._process.wait(now + STOP_TIMEOUT_S - time.monotonic())
         except subprocess.TimeoutExpired:

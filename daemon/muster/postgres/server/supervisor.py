@@ -45,6 +45,9 @@ NETWORKS_INTERVAL_S: Final = 0.2
 PROBE_INTERVAL_S: Final = 5.0
 """A failure is checked again before it raises an alert."""
 
+CHECKPOINT_TIMEOUT_S: Final = 10.0
+"""Together with the stop of Patroni, this is less than the worker waits."""
+
 OLD_COPY: Final = "its data are an old copy, so it waits for another primary"
 
 SET_PASSWORDS: Final = """
@@ -150,6 +153,8 @@ class Supervisor:
 
     def _shut_down(self) -> None:
         stamps = self._stamps if self._report and self._report.is_serving else None
+        if runs_as_primary(self._place):
+            _checkpoint()
         self._stop_patroni()
         if stamps is not None and self._place.generation():
             try:
@@ -243,6 +248,15 @@ class Supervisor:
         if self._running is not None:
             self._running[0].stop()
         self._running = self._stamps = self._report = None
+
+
+def _checkpoint() -> None:
+    """Write the dirty buffers while clients are still served. No standby is promoted until the
+    shutdown has written the rest."""
+    try:
+        run_tool(*PSQL, text="CHECKPOINT", timeout_s=CHECKPOINT_TIMEOUT_S)
+    except (LocalError, OSError) as error:
+        log(f"the checkpoint before the stop is not complete: {error}")
 
 
 def _at_rest(place: Place) -> Report:

@@ -7,6 +7,7 @@ import http.client
 import json
 import os
 import shutil
+import signal
 import socket
 import subprocess
 import threading
@@ -25,7 +26,7 @@ from muster.postgres.server.adapter import Adapter
 from muster.postgres.server.keys import Keys
 from muster.postgres.server.place import Place, try_lock
 from muster_protocol.control.postgres import PatroniKeysResult, PatroniValue, ServerOrdersResult
-from muster_protocol.errors import Refused
+from muster_protocol.errors import LocalError, Refused
 from muster_protocol.programs.postgres.declaration import MARKER, PRIMARY_LOCK
 from muster_protocol.programs.postgres.generations import Database, Report
 
@@ -146,6 +147,41 @@ def test_each_promotion_sets_the_passwords_once(server) -> None:
     for role in ("primary", "primary", "standby", "primary"):
         step(server, role)
     assert supervisor.run_tool.call_count == 2
+
+
+@pytest.mark.usefixtures("postmaster")
+@pytest.mark.parametrize("error", [None, LocalError("psql did not end")])
+def test_a_primary_tries_a_checkpoint_before_it_stops(server, error):
+    calls = Mock()
+    calls.attach_mock(supervisor.run_tool, "psql")
+    calls.psql.side_effect = error
+    server._running = calls.patroni, Mock()
+    server._shut_down()
+    assert [name for name, _, _ in calls.mock_calls] == ["psql", "patroni.stop"]
+    assert calls.psql.call_args.kwargs["text"] == "CHECKPOINT"
+
+
+@pytest.mark.slow
+def test_the_timer_counts_from_patronis_last_request_until_it_has_stopped(place, monkeypatch):
+    script = place.runtime / "patroni"
+    script.write_text("#!/bin/sh\necho port=$PGPORT >$0.new\nmv $0.new $0.runs\nexec sleep 600\n")
+    script.chmod(0o700)
+    monkeypatch.setenv("PATH", str(place.runtime), prepend=os.pathsep)
+    monkeypatch.setenv("PGPORT", "5442")
+    monkeypatch.setattr(patroni, "time", Mock(monotonic=lambda: 120, clock_gettime=lambda _: 120))
+    adapter = Mock(heard_at=100)
+    adapter.keys.newest.keys = {}
+    settings = []
+    timer = Mock(set=lambda at: settings.append(at or ("off", running._process.poll())))
+    running = patroni.Patroni(place, adapter, timer)
+    try:
+        wait_for(lambda: settings and script.with_suffix(".runs").exists(), 30, "no timer is set")
+    finally:
+        running.stop()
+    *armed, last = settings
+    assert max(armed) < adapter.heard_at + patroni.DEFAULT_TTL_S
+    assert last == ("off", -signal.SIGTERM)
+    assert script.with_suffix(".runs").read_text() == "port=\n"
 
 
 @pytest.mark.slow
