@@ -148,7 +148,7 @@ class ProcessSpec(msgspec.Struct, frozen=True, kw_only=True):
     waits_for_all: bool = False
     """Its background processes are not killed when it ends."""
     is_watchdog: bool = False
-    """Its other processes are not safe without it, so they are killed as soon as it ends."""
+    """Its other processes must not run without it, so they are killed as soon as it ends."""
     oom_score_adj: int = 0
     """If memory runs out, the kernel kills a process with a higher one first. The worker's own is
     negative."""

@@ -37,6 +37,7 @@ def ingress_command(command: ProcessSpec, *arguments: str) -> ProcessSpec:
         argv=(sys.executable, "-Im", INGRESS, *arguments),
         environment={**command.environment, "PATH": path},
         stop_signal=signal.SIGTERM,  # HAProxy has to outlive Caddy's last requests
+        is_watchdog=True,  # orphaned proxies would only delay the restart
         account=replace(command.account, binds_low_ports=True),
     )
 

@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from muster.base.world import BootClock
 from muster.worker.host.cgroups import Cgroups
 from muster.worker.host.host_command import Accounts, ProcessSpec
+from muster.worker.host.ingress_command import ingress_command
 from muster.worker.host.processes import IN_BACKGROUND, Processes, RunningCommand
 from muster.worker.instances import CannotStart
 from testkit.control_groups import delegated
@@ -111,7 +112,8 @@ async def test_a_kill_ends_every_process(processes: Processes, shell: Shell) -> 
 
 async def test_nothing_outlives_a_watchdog_that_dies_while_it_stops(processes, shell):
     command = shell("trap 'kill -KILL $$' TERM; sleep 1000 & echo $!; wait")
-    running = processes.start(replace(command, stop_signal=signal.SIGTERM, is_watchdog=True))
+    watchdog = replace(ingress_command(command), argv=command.argv, account=command.account)
+    running = processes.start(watchdog)
     (pid,) = await lines(running, 1)
     running.ask_to_stop()
     assert (await running.wait()).code == -signal.SIGKILL
