@@ -113,9 +113,9 @@ class Cgroup:
 
     def why_killed(self, *, has_sigkill: bool = False) -> str:
         """Why the kernel has killed it for lack of memory; "" if it has not. Kills while it had
-        guests count only if its command has ended by a SIGKILL, which this worker has not sent."""
+        guests count only with `has_sigkill`: a SIGKILL that was not ours has ended its command."""
         events = self._memory_events()
-        survived = 0 if has_sigkill and not self._is_killed else self._survived_kills
+        survived = 0 if has_sigkill else self._survived_kills
         if events.get("oom_kill", 0) <= survived:
             return ""
         limit = (self.path / "memory.max").read_text().strip()

@@ -283,6 +283,7 @@ class _CgroupTree:
         self._stop_signal = command.stop_signal
         self._payload = command.payload
         self._must_signal = trio.Event()
+        self._has_killed_command = False
         self._group = cgroups.make(
             command.name,
             memory_bytes=command.memory_bytes_max,
@@ -331,7 +332,7 @@ class _CgroupTree:
 
     def ask_to_stop(self) -> None:
         if self._stop_signal == signal.SIGKILL:  # the command could not pass it on
-            self._group.kill()
+            self.kill()
         elif self._payload:
             self._must_signal.set()
         elif self._stop_signal:
@@ -340,6 +341,7 @@ class _CgroupTree:
             self._group.signal(signal.SIGTERM)
 
     def kill(self) -> None:
+        self._has_killed_command |= self._process.returncode is None
         self._group.kill()
 
     def share(self, *, has_guests: bool) -> None:
@@ -357,7 +359,7 @@ class _CgroupTree:
         """Free the resources when no process is left. Returns why the kernel killed them; "" if it
         did not."""
         has_sigkill = self._process.returncode in (-signal.SIGKILL, 128 + signal.SIGKILL)
-        reason = self._group.why_killed(has_sigkill=has_sigkill)
+        reason = self._group.why_killed(has_sigkill=has_sigkill and not self._has_killed_command)
         self._group.remove()
         return reason
 

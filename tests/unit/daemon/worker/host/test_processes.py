@@ -20,7 +20,7 @@ import trio
 from msgspec.structs import replace
 
 from muster.base.world import BootClock
-from muster.worker.host.cgroups import Cgroups
+from muster.worker.host.cgroups import Cgroup, Cgroups
 from muster.worker.host.host_command import Accounts, ProcessSpec
 from muster.worker.host.ingress_command import ingress_command
 from muster.worker.host.processes import IN_BACKGROUND, Processes, RunningCommand
@@ -118,6 +118,20 @@ async def test_nothing_outlives_a_watchdog_that_dies_while_it_stops(processes, s
     running.ask_to_stop()
     assert (await running.wait()).code == -signal.SIGKILL
     assert not is_alive(int(pid))
+    await running.output.aclose()
+
+
+@pytest.mark.parametrize("is_ours", [False, True])
+async def test_only_a_foreign_kill_of_a_watchdog_may_be_blamed_on_memory(
+    cgroups, shell, monkeypatch, is_ours
+):
+    monkeypatch.setattr(Cgroup, "why_killed", lambda _, has_sigkill: "oom" if has_sigkill else "")
+    processes = Processes(clock=BootClock(), lock=-1, cgroups=cgroups)
+    command = shell("sleep 1000" if is_ours else "kill -KILL $$")
+    running = processes.start(replace(command, is_watchdog=True))
+    if is_ours:
+        running.kill()
+    assert (await running.wait()).why == ("" if is_ours else "oom")
     await running.output.aclose()
 
 
