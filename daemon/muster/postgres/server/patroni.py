@@ -115,6 +115,7 @@ class Patroni:
         for process in (*children, *postgres_processes(self._place)):
             with contextlib.suppress(psutil.NoSuchProcess):
                 process.kill()
+        self._timer.set(None)  # nothing serves any more, and a stalled disk may delay their end
         self._process.wait()
 
     def stop(self) -> None:

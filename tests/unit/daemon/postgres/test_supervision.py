@@ -178,9 +178,9 @@ def test_the_timer_counts_from_patronis_last_request_until_it_has_stopped(place,
         wait_for(lambda: settings and script.with_suffix(".runs").exists(), 30, "no timer is set")
     finally:
         running.stop()
-    *armed, last = settings
+    armed = settings[: settings.index(("off", -signal.SIGTERM))]
+    assert ("off", None) not in armed
     assert max(armed) < adapter.heard_at + patroni.DEFAULT_TTL_S
-    assert last == ("off", -signal.SIGTERM)
     assert script.with_suffix(".runs").read_text() == "port=\n"
 
 
