@@ -58,8 +58,17 @@ class Place:
             oldest = min(
                 self.data.glob(f"pg_wal/archive_status/{'[0-9A-F]' * 24}.ready"), default=None
             )
-            return oldest is not None and wall - oldest.stat().st_mtime > ARCHIVE_DELAY_MAX_S
+            if oldest is not None and wall - oldest.stat().st_mtime > ARCHIVE_DELAY_MAX_S:
+                return self._may_archive()
         return False
+
+    def _may_archive(self) -> bool:
+        """A recovery leaves `.ready` files even while archiving is off. These retain no WAL."""
+        try:
+            mode = run_tool("postgres", "-C", "archive_mode", "-D", self.data, timeout_s=5.0)
+        except (LocalError, OSError):  # a mistake in the configuration must not hide the warning
+            return True
+        return mode.strip() != "off"
 
     def listen_addresses(self, host: str) -> list[str]:
         """A floating address comes and goes, so it needs the wildcard of its family."""

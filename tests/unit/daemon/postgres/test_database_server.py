@@ -110,13 +110,16 @@ def test_a_directory_with_other_data_is_refused(place: Place) -> None:
     assert "of PostgreSQL 13" in why_not_directory(place)
 
 
-def test_wal_that_waits_for_its_archive_is_late_after_minutes(place: Place) -> None:
+def test_wal_that_waits_for_its_archive_is_late_after_minutes(place: Place, monkeypatch) -> None:
+    modes = iter(["on\n", "off\n"])
+    monkeypatch.setattr("muster.postgres.server.place.run_tool", lambda *_, **__: next(modes))
     assert not place.is_archive_late(wall=1e10)
     ready = place.data / f"pg_wal/archive_status/{'1' * 24}.ready"
     ready.parent.mkdir(parents=True)
     ready.touch()
     assert not place.is_archive_late(wall=ready.stat().st_mtime + 60)
     assert place.is_archive_late(wall=ready.stat().st_mtime + 600)
+    assert not place.is_archive_late(wall=ready.stat().st_mtime + 600), "archiving is off"
 
 
 class Store:
