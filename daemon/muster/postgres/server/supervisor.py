@@ -46,7 +46,8 @@ PROBE_INTERVAL_S: Final = 5.0
 """A failure is checked again before it raises an alert."""
 
 CHECKPOINT_TIMEOUT_S: Final = 10.0
-"""Together with the stop of Patroni, this is less than the worker waits."""
+SUCCESSOR_TIMEOUT_S: Final = 10.0
+"""Together with the stop of Patroni, these two are less than the worker waits."""
 
 OLD_COPY: Final = "its data are an old copy, so it waits for another primary"
 
@@ -155,6 +156,9 @@ class Supervisor:
         stamps = self._stamps if self._report and self._report.is_serving else None
         if runs_as_primary(self._place):
             _checkpoint()
+        deadline = time.monotonic() + SUCCESSOR_TIMEOUT_S
+        while self._running and time.monotonic() < deadline and self._running[1].awaits_successor():
+            time.sleep(FAST_INTERVAL_S)  # Patroni chooses one in its next loop
         self._stop_patroni()
         if stamps is not None and self._place.generation():
             try:

@@ -99,6 +99,25 @@ def test_an_old_report_of_the_primary_costs_no_standby_its_data(place: Place, mo
     assert [watching.is_stuck(old, now=now) for now in (0, 100, 200)] == [False, False, True]
 
 
+@pytest.mark.parametrize(
+    ("leader", "state", "replication", "waits"),
+    [
+        ("n1", "running", "streaming", True),
+        ("n1", "running", "synchronous", False),
+        ("n1", "stopped", "behind", False),
+        ("n2", "running", "streaming", False),
+    ],
+)
+def test_only_a_leader_with_a_standby_awaits_a_successor(place, leader, state, replication, waits):
+    watching = observer_of(place)
+    keys = watching._patroni.keys.newest.keys
+    keys["leader"] = 1, PatroniValue(leader)
+    keys["members/n1"] = 1, PatroniValue('{"state": "running"}')
+    keys["members/n2"] = 1, PatroniValue(json.dumps({"state": state}))
+    watching.report = lambda: Report(role="primary", standbys={"n2": replication})
+    assert watching.awaits_successor() == waits
+
+
 def test_a_blocked_port_is_found(place: Place) -> None:
     assert observer_of(place).closed_ports(orders()) == {"n2": place.settings.patroni_port}
 
@@ -151,13 +170,15 @@ def test_each_promotion_sets_the_passwords_once(server) -> None:
 
 @pytest.mark.usefixtures("postmaster")
 @pytest.mark.parametrize("error", [None, LocalError("psql did not end")])
-def test_a_primary_tries_a_checkpoint_before_it_stops(server, error):
+def test_a_primary_stops_after_a_checkpoint_and_with_a_successor(server, error, monkeypatch):
+    monkeypatch.setattr(supervisor, "time", Mock(monotonic=lambda: 0))
     calls = Mock()
     calls.attach_mock(supervisor.run_tool, "psql")
     calls.psql.side_effect = error
-    server._running = calls.patroni, Mock()
+    calls.awaits.side_effect = [True, False]
+    server._running = calls.patroni, Mock(awaits_successor=calls.awaits)
     server._shut_down()
-    assert [name for name, _, _ in calls.mock_calls] == ["psql", "patroni.stop"]
+    assert [name for name, _, _ in calls.mock_calls] == ["psql", "awaits", "awaits", "patroni.stop"]
     assert calls.psql.call_args.kwargs["text"] == "CHECKPOINT"
 
 
