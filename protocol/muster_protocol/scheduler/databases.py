@@ -113,20 +113,22 @@ def findings(
     standbys = standbys_of(reports)
     subject = f"the database {name}"
     logs = f"muster logs {name}"
+    drained = [host for host in hosts if host in _drained(overview, names)]
+    cure = f"muster undrain {drained[0]}, or see {logs}" if drained else logs
     if closed := next(iter(closed_ports(reports).values()), ""):
-        fix = "let the firewalls pass this port between all its hosts"
+        fix = "if that server runs, let the firewalls pass this port between all its hosts"
         yield "database-port", Severity.WARNING, f"the server of {subject} on {closed}", fix
     if not database.generation and isinstance(reason := founding(database, hosts, reports), str):
         fix = f"bring its hosts back, use muster restore, or muster postgres recover {name}"
         fix = fix if database.has_begun or database.awaits_backup else f"muster explain {name}"
         yield NO_COMMITS, Severity.ERROR, f"{subject} has no primary: {reason}", fix
     elif not primary:
-        yield NO_COMMITS, Severity.ERROR, f"{subject} has no primary", logs
+        yield NO_COMMITS, Severity.ERROR, f"{subject} has no primary", cure
     elif "synchronous" not in standbys.values():
         text = f"{subject} has no synchronous standby: commits wait"
-        yield NO_COMMITS, Severity.ERROR, text, logs
+        yield NO_COMMITS, Severity.ERROR, text, cure
     elif late := [x for x in hosts if x != primary and standbys.get(x, "behind") == "behind"]:
-        is_planned = set(late) <= set(_drained(overview, names))
+        is_planned = set(late) <= set(drained)
         how = "is behind" if late[0] in reports else "is down"
         fix = f"{logs}; if that host is gone: muster postgres replace {name} {late[0]} NEW"
         if is_planned:

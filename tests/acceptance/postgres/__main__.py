@@ -42,7 +42,7 @@ WAVES: Final = (
         ("daemons", "clients", "restart", "watchdog", "removal", "recovery", "lost-wal"),
         ("faults",),
     ),
-    (("old-copy", "replace", "backup"),),
+    (("hasty-drain", "old-copy", "replace", "backup"),),
     (("drain", "death", "pgbench"),),
 )
 """The parts that share a cluster, and the clusters that run at once. With six clusters on two
@@ -100,6 +100,7 @@ def parts_of(
         "clients": lambda: operations.clients(cluster),
         "restart": lambda: operations.restart(cluster),
         "watchdog": lambda: operations.frozen_patroni(cluster),
+        "hasty-drain": lambda: operations.hasty_drains(cluster),
         "removal": lambda: operations.removal(cluster),
         "recovery": lambda: operations.raft_recovery(cluster),
         "old-copy": lambda: operations.old_copy(cluster),

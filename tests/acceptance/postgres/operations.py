@@ -105,6 +105,24 @@ def frozen_patroni(cluster: Cluster) -> None:
     cluster.recovered()
 
 
+def hasty_drains(cluster: Cluster) -> str:
+    """An operator drains a host before muster has noticed a failure of the primary."""
+    for delay_s in (0, 1, 2):
+        primary = cluster.recovered()[0]
+        crash = f"kill -KILL $(head -1 {DIRECTORY}/data/postmaster.pid); sleep {delay_s}"
+        # Exit code 8 is the refusal, once the crash is known.
+        primary.run(f"{crash}; muster drain {primary.name} || test $? = 8")
+        cluster.await_commit()
+        cluster.run(f"muster undrain {primary.name}")
+    primary, synchronous, _ = cluster.recovered()
+    primary.cut_power()
+    output = synchronous.run(f"! muster drain {synchronous.name} 2>&1")
+    cluster.await_commit()
+    primary.start()
+    cluster.recovered()
+    return output.strip().replace("\n", " ")
+
+
 def _outdate(cluster: Cluster, host: Host) -> None:
     """Stop a standby, and go on committing."""
     host.run("systemctl stop muster-worker")

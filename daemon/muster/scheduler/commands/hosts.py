@@ -313,6 +313,7 @@ def _drain(args: argparse.Namespace, context: Context) -> int:
     vote = not args.no_vote
     databases = committing_on(context, host, listed) if vote else []
     context.client.programs.drain(args.node, until_boot=args.until_boot, vote=vote)
+    until_committing(context, host, databases)
     for name in bound:
         context.client.programs.stop(name)
     if bound:
@@ -321,7 +322,6 @@ def _drain(args: argparse.Namespace, context: Context) -> int:
     if any(row.program is not None and row.program.data for row in listed.programs):
         _await_trials(context, host)
     _until_drained(context, host, [row for row in listed.programs if row.name not in bound])
-    until_committing(context, host, databases)
     until_blobs_copied(context, host)
     context.show(DoneResult(message=f"{host} is empty"), render.done)
     return Exit.OK

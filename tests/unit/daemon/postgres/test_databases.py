@@ -178,6 +178,8 @@ async def test_each_way_to_lose_commits_or_redundancy_is_a_problem(site: Site) -
     assert await problems() == [(Severity.ERROR, "commits wait")]
     await site.report(0, "starting")
     assert await problems() == [(Severity.ERROR, "no primary")]
+    (fix,) = (await site.ask("postgres.list")).databases[0].problems.values()
+    assert fix.startswith(f"muster undrain {site.hosts[2]}")
 
 
 async def test_a_drain_leaves_two_current_servers(site: Site) -> None:

@@ -322,24 +322,26 @@ def test_a_drain_waits_for_the_next_primary_of_a_database(at, daemon, promotion_
     assert "it is not the primary" in outcome.stderr
 
 
-def database(primary="", synchronous=""):
-    servers = [ServerRow(node=synchronous, role="standby", replication="synchronous")]
+def database(running, *, commits=False):
+    servers = [ServerRow(node=f"n{each}", role="standby", instance=each) for each in running]
     row = DatabaseRow(
-        name="web", version=15, url="", primary=primary, servers=servers if synchronous else [],
-        is_writable=bool(synchronous), is_stopped=False, needs_recovery=False, is_restoring=False,
-        problems={},
+        name="web", version=15, url="", primary="", servers=servers, is_writable=commits,
+        is_stopped=False, needs_recovery=False, is_restoring=False, problems={},
     )  # fmt: skip
     return DatabasesResult(databases=[row])
+
+
+WHOLE = database("123", commits=True)
 
 
 @pytest.mark.parametrize(
     ("states", "options", "code"),
     [
-        ([database("n2", "n1"), database(), database("n1"), database("n1", "n3")], (), 0),
-        ([database("n2", "n1"), database("n2", "n1"), database("n1")], (), 1),
-        ([database("n1", "n2"), database("n1")], (), 1),
-        ([database("n1", "n2"), database("n1")], ("--no-vote",), 0),
-        ([database("n1")], (), 0),  # this host was of no use to it before, either
+        ([WHOLE, WHOLE, database("13"), database("13", commits=True)], (), 0),
+        ([WHOLE, WHOLE, database("13")], (), 1),
+        ([WHOLE, database("3"), database("13", commits=True)], (), 1),  # without any delay
+        ([WHOLE, database("3")], ("--no-vote",), 0),
+        ([database("23")], (), 0),  # this host was of no use to it before, either
     ],
 )
 def test_a_drain_waits_until_a_database_commits_again(
@@ -349,9 +351,11 @@ def test_a_drain_waits_until_a_database_commits_again(
     server = {"task": Task(command=POSTGRES_COMMAND), "everywhere": True}
     daemon.answers("programs.list", web(on("n2"), **server), web(on("n1"), **server))
     daemon.answers("postgres.list", *states)
+    daemon.answers("hosts.undrain", DoneResult(message=""))
     outcome = at("drain", "n2", *options)
     assert outcome.code == code
-    assert ("accept no commits yet: web" in outcome.stderr) == bool(code)
+    assert ("web cannot commit without n2, so the drain is undone" in outcome.stderr) == bool(code)
+    assert len(daemon.params("hosts.undrain")) == code
 
 
 def test_a_drain_is_no_crash_of_a_program_that_has_failed_before(
