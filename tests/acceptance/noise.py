@@ -142,6 +142,7 @@ class Month:
         consistency = SimpleNamespace(
             configuration=held,
             applied=None,
+            voter=None,
             evidence=lambda: SimpleNamespace(voters=voters, reachable=self.present()),
         )
         refusals = SimpleNamespace(latest=lambda *_, **__: None)

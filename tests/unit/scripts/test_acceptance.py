@@ -58,6 +58,11 @@ def test_noise_fails_for_a_missing_or_needless_alert(
     assert exit_code(noise, Month=lambda: SimpleNamespace(run=lambda: messages)) == code
 
 
+def test_the_fake_leader_of_noise_has_all_that_the_product_reads() -> None:
+    """CI runs the whole month only in one turn of twelve."""
+    assert list(noise.Month().tell()) == []
+
+
 @pytest.mark.parametrize(
     ("status", "keys", "code"),
     [("shipped", "a", 0), ("shipped", "", 1), ("shipped", "ab", 1), ("cancelled", "a", 1)],
