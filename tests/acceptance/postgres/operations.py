@@ -105,11 +105,22 @@ def frozen_patroni(cluster: Cluster) -> None:
     cluster.recovered()
 
 
+SLOW_RECOVERY: Final = r"""for _ in $(seq 200); do
+    for pid in $(grep -laP 'postgres\x00--single' /proc/[0-9]*/cmdline | cut -d/ -f3); do
+        kill -STOP $pid; sleep {seconds}; kill -CONT $pid; break 2
+    done
+    sleep 0.02
+done >/dev/null 2>&1 &"""
+"""Delays the next crash recovery, as a large database would, if Patroni uses single-user mode."""
+
+
 def hasty_drains(cluster: Cluster) -> str:
     """An operator drains a host before muster has noticed a failure of the primary."""
-    for delay_s in (0, 1, 2):
+    for delay_s, recovery_s in ((0, 0), (1, 0), (2, 0), (0, 7), (0, 20)):
         primary = cluster.recovered()[0]
         crash = f"kill -KILL $(head -1 {DIRECTORY}/data/postmaster.pid); sleep {delay_s}"
+        if recovery_s:
+            crash = f"{SLOW_RECOVERY.format(seconds=recovery_s)} {crash}"
         # Exit code 8 is the refusal, once the crash is known.
         primary.run(f"{crash}; muster drain {primary.name} || test $? = 8")
         cluster.await_commit()

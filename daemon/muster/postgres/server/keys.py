@@ -17,7 +17,7 @@ from typing import Any, Final
 from muster.client.blocking import Client
 from muster.client.errors import Conflict
 from muster_protocol.control.postgres import PatroniKeysResult, PatroniValue
-from muster_protocol.errors import MusterError
+from muster_protocol.errors import LocalError, MusterError
 
 REQUEST_TIMEOUT_S: Final = 1.5
 """Patroni needs the error before its own timeout, and then retries."""
@@ -80,6 +80,8 @@ class Keys:
         self._client = client
         self._scope = {"name": name, "generation": generation}
         self._listed = threading.Condition()
+        self._sync_lock = threading.Lock()
+        self._keeps_successor = False
 
     def read(self, *, after: int = 0, wait_s: float = 0.0) -> PatroniKeysResult:
         timeout_s = wait_s + REQUEST_TIMEOUT_S
@@ -109,9 +111,19 @@ class Keys:
                 require(revision, present)
             return self.write(key, value, expected=revision)
 
-        with contextlib.suppress(Unmet, Conflict):
-            return attempt(self.newest)
-        return attempt(self.read())
+        with self._sync_lock if key == "sync" else contextlib.nullcontext():
+            if key == "sync" and self._keeps_successor:
+                raise LocalError("this server is stopping")
+            with contextlib.suppress(Unmet, Conflict):
+                return attempt(self.newest)
+            return attempt(self.read())
+
+    def keep_successor(self) -> bool:
+        """Whether another server could be promoted. If so, this Patroni can no longer change that,
+        and must stop. It would forget its standbys at the end of a crash recovery."""
+        with self._sync_lock:
+            self._keeps_successor = bool(set(promotable(self.read())) - {self._node.lower()})
+            return self._keeps_successor
 
     def wait_for_change(self, key: str, since: int, timeout_s: float) -> bool:
         """Whether the leader key was written at the revision `since` or later, or is gone.

@@ -63,16 +63,16 @@ class Observer:
             self._status = {"state": "Patroni does not answer"}
         return report_of(self._status, self._patroni.keys.newest, self._place.generation())
 
-    def awaits_successor(self) -> bool:
-        """Whether this server leads, and none of the running standbys could be promoted yet. That
-        lasts a few seconds after a promotion or a crash."""
+    def needs_successor(self) -> bool:
+        """Whether this server leads running standbys, which cannot be promoted unless it has chosen
+        one of them."""
         listing = self._patroni.keys.newest
         node = self._place.node
         if "leader" not in listing.keys or listing.keys["leader"][1].value != node:
             return False
         others = (x for x in listing.keys if x.startswith("members/") and x != f"members/{node}")
         has_standby = any(content(listing, key).get("state") == "running" for key in others)
-        return has_standby and "synchronous" not in self.report().standbys.values()
+        return has_standby and bool(promotable(listing))
 
     def closed_ports(self, orders: ServerOrdersResult) -> dict[str, int]:
         """For each other running server that this one cannot reach, the port. If only Patroni's is

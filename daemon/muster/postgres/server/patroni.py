@@ -32,7 +32,7 @@ RESTART_DELAY_S: Final = 1.0
 START_TIMEOUT_S: Final = 120.0
 """Until Patroni's first request. No PostgreSQL runs meanwhile."""
 
-STOP_TIMEOUT_S: Final = 90.0
+STOP_TIMEOUT_S: Final = 75.0
 """Less than the worker waits."""
 
 DEFAULT_TTL_S: Final = 30

@@ -46,8 +46,12 @@ PROBE_INTERVAL_S: Final = 5.0
 """A failure is checked again before it raises an alert."""
 
 CHECKPOINT_TIMEOUT_S: Final = 10.0
-SUCCESSOR_TIMEOUT_S: Final = 10.0
+SUCCESSOR_TIMEOUT_S: Final = 25.0
 """Together with the stop of Patroni, these two are less than the worker waits."""
+
+RECOVERY_TIMEOUT_S: Final = 10.0
+"""How long a stop waits for a crashed primary. If its recovery ends just before, Patroni has the
+rest of `SUCCESSOR_TIMEOUT_S` to choose a synchronous standby again."""
 
 OLD_COPY: Final = "its data are an old copy, so it waits for another primary"
 
@@ -156,9 +160,8 @@ class Supervisor:
         stamps = self._stamps if self._report and self._report.is_serving else None
         if runs_as_primary(self._place):
             _checkpoint()
-        deadline = time.monotonic() + SUCCESSOR_TIMEOUT_S
-        while self._running and time.monotonic() < deadline and self._running[1].awaits_successor():
-            time.sleep(FAST_INTERVAL_S)  # Patroni chooses one in its next loop
+        if self._running:
+            _await_successor(*self._running)
         self._stop_patroni()
         if stamps is not None and self._place.generation():
             try:
@@ -252,6 +255,24 @@ class Supervisor:
         if self._running is not None:
             self._running[0].stop()
         self._running = self._stamps = self._report = None
+
+
+def _await_successor(patroni: Patroni, observer: Observer) -> None:
+    """Delay the stop of a leader until another server can be promoted."""
+    began = time.monotonic()
+    while (waited_s := time.monotonic() - began) < SUCCESSOR_TIMEOUT_S:
+        if not observer.needs_successor():
+            return
+        # A report may rest on the keys of Patroni's previous loop, so the store has the last word.
+        if waited_s > RECOVERY_TIMEOUT_S or "synchronous" in observer.report().standbys.values():
+            try:
+                if patroni.keys.keep_successor():
+                    return
+            except MusterError as error:  # then Patroni cannot choose one either
+                log(f"it is unknown whether a standby can be promoted: {error}")
+                return
+        time.sleep(FAST_INTERVAL_S)  # Patroni chooses one in its next loop
+    log("no standby is ready for a promotion, but this server has to stop")
 
 
 def _checkpoint() -> None:

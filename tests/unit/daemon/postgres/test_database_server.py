@@ -20,7 +20,7 @@ from muster.postgres.server.keys import STEP_MAX_S, Keys, Lifetimes, Unmet
 from muster.postgres.server.place import Place
 from muster.postgres.server.stamps import STAMP_FILE, Stamps
 from muster_protocol.control.postgres import PatroniKeysResult, PatroniValue
-from muster_protocol.errors import Refused
+from muster_protocol.errors import LocalError, Refused
 from muster_protocol.programs.postgres.declaration import MARKER
 from muster_protocol.programs.postgres.generations import Database
 
@@ -164,6 +164,18 @@ def test_a_write_reads_the_keys_only_if_its_listing_is_old() -> None:
         other.update("leader", PatroniValue("n3"))
         adapter.write("leader", PatroniValue("n1"), {"prevValue": "n3"})
     assert store.keys["leader"][1].value == "n1"
+
+
+def test_a_stopping_leader_can_gain_a_successor_but_not_lose_it() -> None:
+    store = Store(sync=sync("N1", ""))
+    keys = store.keys_of("N1")
+    assert not keys.keep_successor()
+    keys.update("sync", PatroniValue(sync("N1", "n2")))
+    assert keys.keep_successor()
+    with pytest.raises(LocalError, match="stopping"):
+        keys.update("sync", PatroniValue(sync("N1", "")))
+    keys.update("status", PatroniValue("{}"))
+    assert store.keys["sync"][1].value == sync("N1", "n2")
 
 
 def test_a_standby_that_cannot_be_promoted_wakes_only_for_the_next_leader() -> None:

@@ -100,22 +100,18 @@ def test_an_old_report_of_the_primary_costs_no_standby_its_data(place: Place, mo
 
 
 @pytest.mark.parametrize(
-    ("leader", "state", "replication", "waits"),
-    [
-        ("n1", "running", "streaming", True),
-        ("n1", "running", "synchronous", False),
-        ("n1", "stopped", "behind", False),
-        ("n2", "running", "streaming", False),
-    ],
+    ("leader", "state", "waits"),
+    [("n1", "running", True), ("n1", "stopped", False), ("n2", "running", False)],
 )
-def test_only_a_leader_with_a_standby_awaits_a_successor(place, leader, state, replication, waits):
+def test_only_a_leader_with_a_standby_needs_a_successor(place, leader, state, waits):
     watching = observer_of(place)
     keys = watching._patroni.keys.newest.keys
     keys["leader"] = 1, PatroniValue(leader)
     keys["members/n1"] = 1, PatroniValue('{"state": "running"}')
     keys["members/n2"] = 1, PatroniValue(json.dumps({"state": state}))
-    watching.report = lambda: Report(role="primary", standbys={"n2": replication})
-    assert watching.awaits_successor() == waits
+    assert watching.needs_successor() == waits
+    del keys["sync"]
+    assert not watching.needs_successor(), "without synchronous mode"
 
 
 def test_a_blocked_port_is_found(place: Place) -> None:
@@ -175,11 +171,36 @@ def test_a_primary_stops_after_a_checkpoint_and_with_a_successor(server, error, 
     calls = Mock()
     calls.attach_mock(supervisor.run_tool, "psql")
     calls.psql.side_effect = error
-    calls.awaits.side_effect = [True, False]
-    server._running = calls.patroni, Mock(awaits_successor=calls.awaits)
+    calls.awaits.side_effect = [False, error or True]
+    running = Mock(stop=calls.patroni.stop, keys=Mock(keep_successor=calls.awaits))
+    report = Report(role="primary", standbys={"n2": "synchronous"})
+    server._running = running, Mock(report=lambda: report)
     server._shut_down()
     assert [name for name, _, _ in calls.mock_calls] == ["psql", "awaits", "awaits", "patroni.stop"]
     assert calls.psql.call_args.kwargs["text"] == "CHECKPOINT"
+
+
+@pytest.mark.parametrize("recovery_s", [1, 6, 9, 10, 11, 24, 600])
+def test_a_crashed_primary_never_stops_without_a_successor(server, recovery_s, monkeypatch):
+    """At the end of its recovery, Patroni forgets the synchronous standby for some seconds."""
+    slept = []
+    monkeypatch.setattr(supervisor, "time", Mock(monotonic=lambda: sum(slept), sleep=slept.append))
+
+    def has_successor():
+        return not recovery_s <= sum(slept) < recovery_s + 6
+
+    def report():
+        """It still names the former synchronous standby."""
+        if sum(slept) < recovery_s:
+            return Report(role="starting")
+        return Report(role="primary", standbys={"n2": "synchronous"})
+
+    running = Mock(keys=Mock(keep_successor=has_successor))
+    server._running = running, Mock(report=report)
+    server._shut_down()
+    running.stop.assert_called_once()
+    assert has_successor()
+    assert sum(slept) < supervisor.SUCCESSOR_TIMEOUT_S
 
 
 @pytest.mark.slow
