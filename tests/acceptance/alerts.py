@@ -367,11 +367,19 @@ Views = Mapping[str, Sequence[Row]]
 def views(site: Site) -> Views:
     """The problems in each view on the first host. Reading them takes seconds, so it is repeated
     if a problem has begun, ended or changed its severity meanwhile."""
-    for _ in range(READINGS_MAX - 1):
-        found = read_views(site)
-        if without_figures(found["alerts"]) == without_figures(lasting_alerts(site)):
-            return found
-    return read_views(site)
+    readers = {"status": status_rows, "doctor": doctor_rows, "page": page_rows, "mail": mailed_rows}
+    for _ in range(READINGS_MAX):
+        found = {"alerts": lasting_alerts(site)}
+        is_steady = True
+        for view, read in readers.items():
+            found[view] = read(site)
+            is_steady &= without_figures(found["alerts"]) == without_figures(lasting_alerts(site))
+        if is_steady:
+            break
+    return {
+        view: [row for row in rows if not re.search(SHARED, row.text)]
+        for view, rows in found.items()
+    }
 
 
 def without_figures(rows: Sequence[Row]) -> list[Row]:
@@ -391,22 +399,17 @@ def mailed_rows(site: Site) -> list[Row]:
     return [Row(line, "") for line in lines if not line.startswith(" ")]
 
 
-def read_views(site: Site) -> Views:
-    alerts = lasting_alerts(site)
-    status = site.json("status")
-    doctor = site.json("doctor", "--config", str(site.node(1).config_path))
-    rows = {
-        "alerts": alerts,
-        "status": [(row["what"], row["severity"]) for row in status["problems"]],
-        "doctor": [(row["what"], SEVERITIES[row["verdict"]]) for row in doctor["findings"]
-                   if row["verdict"] in SEVERITIES],
-        "page": [(html.unescape(text), "") for text in re.findall(r"<li><b>(.*?)</b>", page(site))],
-        "mail": mailed_rows(site),
-    }  # fmt: skip
-    return {
-        view: [Row(*row) for row in texts if not re.search(SHARED, row[0])]
-        for view, texts in rows.items()
-    }
+def status_rows(site: Site) -> list[Row]:
+    return [Row(row["what"], row["severity"]) for row in site.json("status")["problems"]]
+
+
+def doctor_rows(site: Site) -> list[Row]:
+    rows = site.json("doctor", "--config", str(site.node(1).config_path))["findings"]
+    return [Row(x["what"], SEVERITIES[x["verdict"]]) for x in rows if x["verdict"] in SEVERITIES]
+
+
+def page_rows(site: Site) -> list[Row]:
+    return [Row(html.unescape(text), "") for text in re.findall(r"<li><b>(.*?)</b>", page(site))]
 
 
 def page(site: Site) -> str:

@@ -13,12 +13,13 @@ from typing import Final
 HOOK: Final = """
 import sys
 if "muster" in sys.orig_argv:  # and not in programs
-    from muster.base.vitals import links
+    from muster.base.vitals import links, maintenance
     from muster.health.monitor import capacity
     from muster_protocol.health import alert_policy
     from muster_protocol.health.evaluation import HostEvaluator
     handle = HostEvaluator.handle
     HostEvaluator.handle = lambda *arguments, now, **more: handle(*arguments, now=now * 10, **more)
+    maintenance.COMMAND_TIMEOUT_S *= 10  # or one missed reading would count as ten
     links.DECAY = 0.75
     capacity.SHORTAGE_MIN_S = 60.0
     alert_policy.ALERT_DELAY_S["stopped"] = 60.0

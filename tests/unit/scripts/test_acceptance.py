@@ -209,11 +209,14 @@ def test_alerts_reads_the_views_again_only_if_a_problem_has_changed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     worse = FAILED._replace(severity="error")
-    disagreeing = {"alerts": [worse], "status": []}
-    readings = iter([{"alerts": [FAILED], "status": [worse]}, disagreeing])
-    monkeypatch.setattr(alerts, "read_views", lambda _: next(readings))
-    monkeypatch.setattr(alerts, "lasting_alerts", lambda _: [worse])
-    assert alerts.views(None) == disagreeing
+    lasting = iter([[FAILED], [worse]])  # it is worse only while the status is read
+    statuses = iter([[worse], []])
+    monkeypatch.setattr(alerts, "lasting_alerts", lambda _: next(lasting, [FAILED]))
+    monkeypatch.setattr(alerts, "status_rows", lambda _: next(statuses))
+    for name in ("doctor_rows", "page_rows", "mailed_rows"):
+        monkeypatch.setattr(alerts, name, lambda _: [FAILED])
+    found = alerts.views(None)
+    assert (found["alerts"], found["status"]) == ([FAILED], [])
 
 
 @pytest.mark.parametrize(
