@@ -116,6 +116,7 @@ done >/dev/null 2>&1 &"""
 
 def hasty_drains(cluster: Cluster) -> str:
     """An operator drains a host before muster has noticed a failure of the primary."""
+    cluster.run("muster stop web")  # it cannot start without the database, and a drain says so
     for delay_s, recovery_s in ((0, 0), (1, 0), (2, 0), (0, 7), (0, 20)):
         primary = cluster.recovered()[0]
         crash = f"kill -KILL $(head -1 {DIRECTORY}/data/postmaster.pid); sleep {delay_s}"
@@ -131,6 +132,7 @@ def hasty_drains(cluster: Cluster) -> str:
     cluster.await_commit()
     primary.start()
     cluster.recovered()
+    cluster.run("muster start web")
     return output.strip().replace("\n", " ")
 
 
