@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import json
 import os
 import shutil
@@ -11,6 +12,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+import psutil
 import pytest
 
 from muster.node.commands.local_cluster import LocalCluster, wait_for
@@ -44,14 +46,17 @@ def hosts(tmp_path: Path) -> Iterator[LocalCluster]:
         yield cluster
 
 
+def run_muster(hosts: LocalCluster, line: str, *more: str, code: int = 0) -> str:
+    argv = [*MUSTER, "--socket", hosts.nodes[1].socket, *line.split()]
+    done = subprocess.run([*argv, *more], stdin=subprocess.DEVNULL, capture_output=True)
+    assert done.returncode == code, done
+    return (done.stdout + done.stderr).decode()
+
+
 def test_a_database_serves_stops_in_order_and_returns_from_a_backup(
     hosts: LocalCluster, tmp_path: Path
 ) -> None:
-    def muster(line: str, *more: str, code: int = 0) -> str:
-        argv = [*MUSTER, "--socket", hosts.nodes[1].socket, *line.split()]
-        done = subprocess.run([*argv, *more], stdin=subprocess.DEVNULL, capture_output=True)
-        assert done.returncode == code, done
-        return (done.stdout + done.stderr).decode()
+    muster = functools.partial(run_muster, hosts)
 
     def query(statement: str) -> str:
         script = f'psql -At "$(cat $MUSTER_SECRETS/database-url)" -c "{statement}"'
@@ -107,6 +112,31 @@ def test_a_database_serves_stops_in_order_and_returns_from_a_backup(
     assert "saved" in query("TABLE orders")
     aside = "n?/data/var/lib/postgresql/muster/db/aside-*/PG_VERSION"
     wait_for(lambda: len(list(tmp_path.glob(aside))) == 3, 60, "former data are not kept aside")
+
+
+def test_after_a_crash_of_patroni_only_the_successor_confirms_commits(hosts: LocalCluster) -> None:
+    muster = functools.partial(run_muster, hosts)
+    muster("postgres create db")
+    data = Path(muster("postgres psql db -- -Atc", "SHOW data_directory").strip())
+    postmaster = psutil.Process(int((data / "postmaster.pid").read_text().split()[0]))
+    (patroni,) = (
+        each
+        for each in psutil.process_iter(["name", "environ"])
+        if each.info["name"] == "patroni"
+        and (each.info["environ"] or {}).get("PGDATA") == str(data)
+    )
+    patroni.kill()
+
+    def leads_again() -> bool:
+        return "the leader with the lock" in muster("logs db").partition("and starts again")[2]
+
+    def names_its_standby() -> bool:
+        return "synchronous_standby_names = 'n" in (data / "postgresql.conf").read_text()
+
+    wait_for(leads_again, 60, "Patroni has not returned")
+    wait_for(names_its_standby, 30, "after a reload, any standby could confirm a commit")
+    wait_for(lambda: "Sync Standby" in muster("postgres ctl db -- list"), 60, "no successor")
+    assert postmaster.is_running()
 
 
 def test_a_clone_confirms_no_commit_and_a_standby_gives_no_backup(

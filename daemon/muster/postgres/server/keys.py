@@ -52,6 +52,17 @@ def promotable(listing: PatroniKeysResult) -> list[str]:
     return [each for each in names.lower().split(",") if each]
 
 
+def candidates(listing: PatroniKeysResult, leader: str) -> set[str]:
+    """The standbys that run, in lowercase. One that is about to stop has the tag `nosync`."""
+    hosts = {key.removeprefix("members/") for key in listing.keys if key.startswith("members/")}
+    members = {host: content(listing, f"members/{host}") for host in hosts - {leader}}
+    return {
+        host.lower()
+        for host, member in members.items()
+        if member.get("state") == "running" and not member.get("tags", {}).get("nosync")
+    }
+
+
 class Lifetimes:
     """The time that each key with a TTL has left."""
 
@@ -122,8 +133,16 @@ class Keys:
         """Whether another server could be promoted. If so, this Patroni can no longer change that,
         and must stop. It would forget its standbys at the end of a crash recovery."""
         with self._sync_lock:
-            self._keeps_successor = bool(set(promotable(self.read())) - {self._node.lower()})
+            listing = self.read()
+            self._keeps_successor = bool(candidates(listing, self._node) & set(promotable(listing)))
             return self._keeps_successor
+
+    def forget_successor(self) -> None:
+        """If this server leads, make its Patroni choose a synchronous standby again."""
+        listing = self.read()
+        if content(listing, "sync").get("leader") == self._node:
+            alone = PatroniValue(json.dumps({"leader": self._node, "sync_standby": None}))
+            self.write("sync", alone, expected=listing.keys["sync"][0])
 
     def wait_for_change(self, key: str, since: int, timeout_s: float) -> bool:
         """Whether the leader key was written at the revision `since` or later, or is gone.

@@ -11,7 +11,7 @@ import ssl
 import time
 from typing import Any, Final
 
-from muster.postgres.server.keys import content, promotable
+from muster.postgres.server.keys import candidates, content, promotable
 from muster.postgres.server.patroni import Patroni, open_segment
 from muster.postgres.server.place import PSQL, Place, log, run_tool
 from muster_protocol.control.postgres import PatroniKeysResult, ServerOrdersResult
@@ -41,6 +41,7 @@ class Observer:
         self._tls = ssl.create_default_context(cafile=place.runtime / "ca.pem")
         self._tls.load_cert_chain(place.runtime / "server.pem")
         self._status: dict[str, Any] = {}
+        self._repaired_restarts = 0
         self._position: object = None
         self._segment = ""
         self._moved_at = time.monotonic()
@@ -70,9 +71,16 @@ class Observer:
         node = self._place.node
         if "leader" not in listing.keys or listing.keys["leader"][1].value != node:
             return False
-        others = (x for x in listing.keys if x.startswith("members/") and x != f"members/{node}")
-        has_standby = any(content(listing, key).get("state") == "running" for key in others)
-        return has_standby and bool(promotable(listing))
+        return bool(candidates(listing, node) and promotable(listing))
+
+    def repair_after_restart(self) -> None:
+        """An old Patroni that starts beside a running primary lets any standby confirm commits, but
+        would still promote the one that it had chosen before. Errors: MusterError."""
+        restarts = self._patroni.restarts
+        if restarts != self._repaired_restarts and "patroni" in self._status:
+            if self._status["patroni"]["version"].startswith(("3.0.", "3.1.")):
+                self._patroni.keys.forget_successor()
+            self._repaired_restarts = restarts
 
     def closed_ports(self, orders: ServerOrdersResult) -> dict[str, int]:
         """For each other running server that this one cannot reach, the port. If only Patroni's is

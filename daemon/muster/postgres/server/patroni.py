@@ -32,8 +32,8 @@ RESTART_DELAY_S: Final = 1.0
 START_TIMEOUT_S: Final = 120.0
 """Until Patroni's first request. No PostgreSQL runs meanwhile."""
 
-STOP_TIMEOUT_S: Final = 75.0
-"""Less than the worker waits."""
+STOP_TIMEOUT_S: Final = 110.0
+"""For the whole stop of a server. This is less than the worker waits."""
 
 DEFAULT_TTL_S: Final = 30
 """Patroni's own default."""
@@ -51,6 +51,8 @@ class Patroni:
 
     def __init__(self, place: Place, adapter: Adapter, timer: LeaseTimer) -> None:
         self.keys = adapter.keys
+        self.restarts = 0
+        """How often Patroni has started again while PostgreSQL may have kept running."""
         self._place = place
         self._adapter = adapter
         self._timer = timer
@@ -86,6 +88,8 @@ class Patroni:
                 log(f"Patroni has ended with {code}, and starts again")
                 time.sleep(RESTART_DELAY_S)  # one that fails at once must not take a whole core
                 self._adapter.is_restarting = self._adapter.heard_at is not None
+                if self._adapter.is_restarting:
+                    self.restarts += 1
                 self._process = self._start()
 
     def _set_timer(self, delay_s: float) -> None:
@@ -118,7 +122,7 @@ class Patroni:
         self._timer.set(None)  # nothing serves any more, and a stalled disk may delay their end
         self._process.wait()
 
-    def stop(self) -> None:
+    def stop(self, timeout_s: float = STOP_TIMEOUT_S) -> None:
         """Patroni stops PostgreSQL, and then gives up the leader key, so the adapter ends last."""
         self._is_stopping.set()
         self._watchdog.join()
@@ -127,16 +131,16 @@ class Patroni:
         left_s = (self._adapter.heard_at or now) + self._ttl_s() - MARGIN_S - now
         self._set_timer(max(left_s, 0) + TIMER_DELAY_S)
         try:
-            self._process.wait(min(left_s, STOP_TIMEOUT_S))
+            self._process.wait(min(left_s, timeout_s))
         except subprocess.TimeoutExpired:  # it may hang, and a second request does no harm
             signal_postmaster(self._place, signal.SIGINT)
         self._timer.set(None)
         try:
-            self._process.wait(now + STOP_TIMEOUT_S - time.monotonic())
+            self._process.wait(now + timeout_s - time.monotonic())
         except subprocess.TimeoutExpired:
             log("Patroni does not stop, so it is killed")
         else:  # a paused Patroni leaves PostgreSQL running
-            psutil.wait_procs(signal_postmaster(self._place, signal.SIGINT), STOP_TIMEOUT_S)
+            psutil.wait_procs(signal_postmaster(self._place, signal.SIGINT), timeout_s)
         self._kill()
         self._is_closed.set()
         self._adapter.shutdown()

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import fcntl
 import http.client
+import math
 import os
 import signal
 import threading
@@ -25,7 +26,12 @@ from muster.postgres.server.adapter import Adapter
 from muster.postgres.server.host_check import why_not_directory
 from muster.postgres.server.keys import REQUEST_TIMEOUT_S, Keys
 from muster.postgres.server.observer import REPLY_TIMEOUT_S, Observer
-from muster.postgres.server.patroni import Patroni, runs_as_primary, signal_postmaster
+from muster.postgres.server.patroni import (
+    STOP_TIMEOUT_S,
+    Patroni,
+    runs_as_primary,
+    signal_postmaster,
+)
 from muster.postgres.server.place import PSQL, Place, log, run_tool, try_lock
 from muster.postgres.server.stamps import Stamps
 from muster_protocol.control.postgres import ServerOrdersResult, ServerSecretsResult
@@ -47,7 +53,10 @@ PROBE_INTERVAL_S: Final = 5.0
 
 CHECKPOINT_TIMEOUT_S: Final = 10.0
 SUCCESSOR_TIMEOUT_S: Final = 25.0
-"""Together with the stop of Patroni, these two are less than the worker waits."""
+"""These two are part of `STOP_TIMEOUT_S`."""
+
+STORE_TIMEOUT_S: Final = 5.0
+"""How long a stop waits for a store that does not answer. An election fits into this."""
 
 RECOVERY_TIMEOUT_S: Final = 10.0
 """How long a stop waits for a crashed primary. If its recovery ends just before, Patroni has the
@@ -157,12 +166,13 @@ class Supervisor:
         self._shut_down()
 
     def _shut_down(self) -> None:
+        deadline = time.monotonic() + STOP_TIMEOUT_S
         stamps = self._stamps if self._report and self._report.is_serving else None
         if runs_as_primary(self._place):
             _checkpoint()
         if self._running:
             _await_successor(*self._running)
-        self._stop_patroni()
+        self._stop_patroni(deadline - time.monotonic())
         if stamps is not None and self._place.generation():
             try:
                 stamps.advance()
@@ -194,6 +204,7 @@ class Supervisor:
         self._hosts = tuple(sorted(orders.hosts.values()))
         database = orders.database
         if self._running and self._started_with == (database.generation, orders.hosts[place.node]):
+            self._running[1].repair_after_restart()
             is_repairing = self._repair(self._running[1], orders)
             if report.role == "primary":
                 self._set_passwords()
@@ -250,16 +261,17 @@ class Supervisor:
             run_tool(*PSQL, text=SET_PASSWORDS.format(**verifiers), timeout_s=REPLY_TIMEOUT_S)
             self._has_set_passwords = True
 
-    def _stop_patroni(self) -> None:
+    def _stop_patroni(self, timeout_s: float = STOP_TIMEOUT_S) -> None:
         fcntl.flock(self._primary_lock, fcntl.LOCK_UN)
         if self._running is not None:
-            self._running[0].stop()
+            self._running[0].stop(timeout_s)
         self._running = self._stamps = self._report = None
 
 
 def _await_successor(patroni: Patroni, observer: Observer) -> None:
     """Delay the stop of a leader until another server can be promoted."""
     began = time.monotonic()
+    first_error_s = math.inf
     while (waited_s := time.monotonic() - began) < SUCCESSOR_TIMEOUT_S:
         if not observer.needs_successor():
             return
@@ -268,9 +280,12 @@ def _await_successor(patroni: Patroni, observer: Observer) -> None:
             try:
                 if patroni.keys.keep_successor():
                     return
-            except MusterError as error:  # then Patroni cannot choose one either
-                log(f"it is unknown whether a standby can be promoted: {error}")
-                return
+                first_error_s = math.inf
+            except MusterError as error:
+                first_error_s = min(first_error_s, waited_s)
+                if waited_s >= first_error_s + STORE_TIMEOUT_S:  # Patroni cannot choose one either
+                    log(f"it is unknown whether a standby can be promoted: {error}")
+                    return
         time.sleep(FAST_INTERVAL_S)  # Patroni chooses one in its next loop
     log("no standby is ready for a promotion, but this server has to stop")
 

@@ -171,11 +171,23 @@ def test_a_stopping_leader_can_gain_a_successor_but_not_lose_it() -> None:
     keys = store.keys_of("N1")
     assert not keys.keep_successor()
     keys.update("sync", PatroniValue(sync("N1", "n2")))
+    assert not keys.keep_successor(), "n2 is dead"
+    keys.update("members/N2", PatroniValue('{"state": "running", "tags": {"nosync": true}}'))
+    assert not keys.keep_successor(), "n2 is stopping"
+    keys.update("members/N2", PatroniValue('{"state": "running"}'))
     assert keys.keep_successor()
     with pytest.raises(LocalError, match="stopping"):
         keys.update("sync", PatroniValue(sync("N1", "")))
     keys.update("status", PatroniValue("{}"))
     assert store.keys["sync"][1].value == sync("N1", "n2")
+
+
+def test_only_the_leader_can_forget_its_successor() -> None:
+    store = Store(sync=sync("n1", "n2"))
+    store.keys_of("n2").forget_successor()
+    assert store.keys["sync"][1].value == sync("n1", "n2")
+    store.keys_of("n1").forget_successor()
+    assert json.loads(store.keys["sync"][1].value) == {"leader": "n1", "sync_standby": None}
 
 
 def test_a_standby_that_cannot_be_promoted_wakes_only_for_the_next_leader() -> None:

@@ -171,7 +171,7 @@ def test_a_primary_stops_after_a_checkpoint_and_with_a_successor(server, error, 
     calls = Mock()
     calls.attach_mock(supervisor.run_tool, "psql")
     calls.psql.side_effect = error
-    calls.awaits.side_effect = [False, error or True]
+    calls.awaits.side_effect = [error or False, True]
     running = Mock(stop=calls.patroni.stop, keys=Mock(keep_successor=calls.awaits))
     report = Report(role="primary", standbys={"n2": "synchronous"})
     server._running = running, Mock(report=lambda: report)
@@ -198,9 +198,20 @@ def test_a_crashed_primary_never_stops_without_a_successor(server, recovery_s, m
     running = Mock(keys=Mock(keep_successor=has_successor))
     server._running = running, Mock(report=report)
     server._shut_down()
-    running.stop.assert_called_once()
+    running.stop.assert_called_once_with(patroni.STOP_TIMEOUT_S - sum(slept))
     assert has_successor()
     assert sum(slept) < supervisor.SUCCESSOR_TIMEOUT_S
+
+
+def test_a_stop_waits_only_briefly_for_a_dead_daemon(server, monkeypatch):
+    slept = []
+    monkeypatch.setattr(supervisor, "time", Mock(monotonic=lambda: sum(slept), sleep=slept.append))
+    running = Mock()
+    running.keys.keep_successor.side_effect = LocalError("no daemon")
+    report = Report(role="primary", standbys={"n2": "synchronous"})
+    server._running = running, Mock(report=lambda: report)
+    server._shut_down()
+    assert sum(slept) == supervisor.STORE_TIMEOUT_S
 
 
 @pytest.mark.slow
