@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import json
 import os
+import re
 import shutil
 import socket
 import subprocess
@@ -16,7 +17,7 @@ import psutil
 import pytest
 
 from muster.node.commands.local_cluster import LocalCluster, wait_for
-from muster.postgres.server import config
+from muster.postgres.server import config, copies
 from muster.postgres.server.place import PSQL, Place, run_tool
 from testkit.namespaces import can_make_namespaces, lan, nodes_on
 
@@ -139,9 +140,9 @@ def test_after_a_crash_of_patroni_only_the_successor_confirms_commits(hosts: Loc
     assert postmaster.is_running()
 
 
-def test_a_clone_confirms_no_commit_and_a_standby_gives_no_backup(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.fixture
+def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Place:
+    """The environment of a server, without a cluster."""
     binaries = max(Path("/usr/lib/postgresql").glob("*/bin/postgres")).parent
     variables = {
         "PATH": f"{binaries}:{os.environ['PATH']}",
@@ -155,6 +156,21 @@ def test_a_clone_confirms_no_commit_and_a_standby_gives_no_backup(
     (tmp_path / config.SERVICE_FILE).write_text(config.KEEPALIVES)
     for name, value in (variables | config.libpq_variables(Place(variables))).items():
         monkeypatch.setenv(name, value)
+    return Place(variables)
+
+
+def test_the_end_of_the_wal_is_found_among_preallocated_segments(place: Place) -> None:
+    run_tool(*AS_POSTGRES, "initdb", "--no-sync", "--wal-segsize=1")
+    control = run_tool("env", "LC_ALL=C", "pg_controldata")
+    (checkpoint,) = re.findall(r"Latest checkpoint location: +0/(\w+)", control)
+    for number in range(200):  # so that the directory probably lists one of them first
+        with (place.data / f"pg_wal/{1:08X}{1:08X}{number:08X}").open("wb") as segment:
+            segment.truncate(2**20)
+    assert copies.wal_end(place) == (1, int(checkpoint, 16))
+
+
+@pytest.mark.usefixtures("place")
+def test_a_clone_confirms_no_commit_and_a_standby_gives_no_backup(tmp_path: Path) -> None:
     tool = sys.executable, "-m", "muster.postgres"
     primary = tmp_path / "primary"
     pg_ctl = *AS_POSTGRES, "pg_ctl", "-D", primary, "-l", tmp_path / "log"

@@ -126,11 +126,12 @@ def wal_end(place: Place) -> tuple[int, int]:
     """The timeline and the position of the last record of a stopped server; zeros if it has none.
     The segments with the highest names may be recycled ones, in which nothing is valid."""
     wal = place.data / "pg_wal"
-    segments = (each.name for each in wal.iterdir() if WAL_SEGMENT.fullmatch(each.name))
+    segments = [each.name for each in wal.iterdir() if WAL_SEGMENT.fullmatch(each.name)]
     for name in sorted(segments, reverse=True):
-        timeline, high, number = (int(name[at : at + 8], 16) for at in (0, 8, 16))
-        start = f"{high:X}/{number * (wal / name).stat().st_size:X}"
-        argv = "pg_waldump", f"--path={wal}", f"--timeline={timeline}", f"--start={start}"
+        timeline = int(name[:8], 16)
+        highest = max(each for each in segments if each[:8] == name[:8])  # records span segments
+        # Without a name, it takes the segment size from any file, even from a preallocated one.
+        argv = "pg_waldump", f"--path={wal}", name, highest
         # It always ends with an error, at the first invalid record.
         with subprocess.Popen(argv, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as dump:
             last = b"".join(collections.deque(dump.stdout or (), maxlen=1))
