@@ -9,11 +9,12 @@ from muster.base.world import SeededEntropy
 from muster.store.disaster_recovery import read_voter, recover
 from muster_protocol.base.crypto.keyring import Keyring
 from muster_protocol.errors import OutcomeUnknown
-from muster_protocol.programs.records import PAUSE
+from muster_protocol.programs.records import PAUSE, Program
 from muster_protocol.store.commands import Get, NotFound, Put
 from muster_simulator.cluster import SECRET
+from muster_simulator.machines.disk import CAPACITY_BYTES
 from testkit.control import ask
-from testkit.kept_site import TIMEOUTS_S, KeptSite, kept_site, seeded
+from testkit.kept_site import TASK, TIMEOUTS_S, KeptSite, kept_site, seeded
 from testkit.node_cluster import SimNode
 
 pytestmark = pytest.mark.slow
@@ -179,6 +180,44 @@ async def test_an_evicted_volume_loses_no_write(part: str) -> None:
         assert await site.moved_s(victim, "wiki") < 50.0
         volume = site.workers.disks[site.on("wiki")[0].name]["wiki"]
         assert volume.writes.bit_count() == len(site.workers.written["wiki"])
+
+
+def fill_nearly(sim: SimNode) -> None:
+    """Small commits still work, but nobody knows for how long."""
+    sim.host.disk.capacity_bytes = sim.host.disk.used_bytes() + 2**20
+
+
+@pytest.mark.parametrize(("part", "full"), [("daemon", 1), ("daemon", 2), ("disk", 1)])
+@seeded
+async def test_an_eviction_waits_while_commits_depend_on_a_full_disk(part: str, full: int) -> None:
+    async with kept_site() as site:
+        victim, other = site.followers
+        filled = [other, site.leader][:full]
+        async with site.undisturbed(20.0):  # the wait begins anew
+            for sim in filled:
+                fill_nearly(sim)
+            await break_host(site, victim, part)
+            await trio.sleep(LONG_S + 20.0)
+            for sim in filled:
+                sim.host.disk.capacity_bytes = CAPACITY_BYTES
+        assert await site.moved_s(victim) < 20.0
+
+
+@seeded
+async def test_a_host_with_a_full_disk_is_no_reason_to_evict() -> None:
+    async with kept_site(size=5) as site:
+        victim, other, *_ = site.followers
+        pair = Program(task=TASK, on=(victim.name, other.name), prefer=(victim.name,))
+        await ask(site.leader, "programs.put", name="pair", program=pair)
+        await site.cluster.until(lambda: site.on("pair") == [victim])
+        fill_nearly(other)
+        await trio.sleep(10.0)
+        await break_host(site, victim, "daemon")
+        assert await site.moved_s(victim) < 42.0
+        await trio.sleep(10.0)
+        assert site.on("pair") == [victim]
+        other.host.disk.capacity_bytes = CAPACITY_BYTES
+        assert await site.moved_s(victim, "pair") < 20.0
 
 
 @pytest.mark.parametrize("is_forgotten", [False, True])

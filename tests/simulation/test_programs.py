@@ -305,6 +305,25 @@ async def test_programs_spread_to_a_host_that_joins(autojump_clock: object) -> N
         assert len(moved) == 2, "that is enough"
 
 
+async def test_programs_do_not_spread_while_a_disk_is_full(autojump_clock: object) -> None:
+    async with site(cluster__auto_rebalance=True) as here:
+        leader = here.cluster.leader()
+        late = next(sim for sim in here.cluster.nodes if sim is not leader)
+        await here.cluster.power_off(late)
+        names = ["a", "b", "c", "d"]
+        for name in names:
+            program = {**WEB["program"], "balance": True}
+            await here.ask(leader, "programs.put", name=name, program=program)
+        await here.cluster.until(lambda: all(map(here.on, names)))
+        disk = late.host.disk
+        capacity_bytes, disk.capacity_bytes = disk.capacity_bytes, disk.used_bytes() + 2**24
+        await here.cluster.start(late)
+        await trio.sleep(PLAN_GAP_S + 30.0)
+        assert [late] not in map(here.on, names)
+        disk.capacity_bytes = capacity_bytes
+        await here.cluster.until(lambda: [late] in map(here.on, names), 60.0)
+
+
 async def test_no_program_moves_twice_while_loads_swing() -> None:
     """Each host is overloaded in turn, for minutes, so there is always a better one."""
     daemon = ProgramsDaemon()

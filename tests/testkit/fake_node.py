@@ -90,6 +90,7 @@ class FakeNode:
     names: Callable[[], Mapping[NodeId, str]] = dict
     recent_calls: Callable[[], Mapping[str, RecentCalls]] = dict
     why_read_only: Callable[[], str] = str
+    full_members: Callable[[], Mapping[NodeId, str]] = dict
     verdict: Callable[[], QuorumVerdict] = lambda: QUORATE
 
     alert_sender: Callable[[], AlertSender | None] = _switched_off
@@ -141,6 +142,7 @@ def copy_of(ports: Ports) -> FakeNode:
         names=ports.names,
         recent_calls=ports.recent_calls,
         why_read_only=ports.why_read_only,
+        full_members=ports.full_members,
         verdict=ports.verdict,
         alert_sender=ports.alert_sender,
         caller=ports.caller,

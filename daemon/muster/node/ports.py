@@ -54,7 +54,7 @@ if TYPE_CHECKING:
     from muster_protocol.scheduler.changes import ClusterSignal
     from muster_protocol.scheduler.observer import Observer
     from muster_protocol.signals.relay import Relay
-    from muster_protocol.types import Address
+    from muster_protocol.types import Address, NodeId
 
 
 class Ports:
@@ -164,6 +164,9 @@ class Ports:
 
     def why_read_only(self) -> str:
         return self._node.full_disks.read_only
+
+    def full_members(self) -> Mapping[NodeId, str]:
+        return self._node.full_disks.full_members()
 
     def clients_refused(self) -> int:
         return self._node.clients_refused()

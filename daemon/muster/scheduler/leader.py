@@ -51,6 +51,7 @@ from muster_protocol.programs.records import FENCES, PREFIX, Fence, record_bytes
 from muster_protocol.programs.terms import LeaseOffer
 from muster_protocol.scheduler.changes import NOTHING, ClusterSignal, PlannedChange
 from muster_protocol.scheduler.director import Director
+from muster_protocol.scheduler.evictions import NO_FULL_DISKS, Disks
 from muster_protocol.scheduler.fencing import UnresponsiveHost, to_try
 from muster_protocol.scheduler.images import Images
 from muster_protocol.scheduler.ingress_reports import ingress_report
@@ -266,6 +267,16 @@ class ProgramLeader(Agent):
             term.offers.update(term.leadership.voters, self._node.members(), now=now)
         return term.offers.offer(session, stored, now=now, wall=self._clock.wall())
 
+    def _disks(self) -> Disks:
+        full = self._node.full_members()
+        store = self._node.store()
+        if not full or store is None or (electorate := store.configuration) is None:
+            return NO_FULL_DISKS
+        alive = {each.id for each in self._node.members() if each.state is MemberState.ALIVE}
+        voters = (NodeId(voter.node) for voter in electorate.voters)
+        with_space = tuple(node for node in voters if node in alive and node not in full)
+        return Disks(tuple(full), with_space, electorate.majority)
+
     def _ask_keepers(self, term: _Term, stored: StoredPrograms, members: Iterable[NodeId]) -> None:
         queries = term.director.keeper_queries
         now = self._clock.now()
@@ -369,10 +380,12 @@ class ProgramLeader(Agent):
         if (observer := self._node.observer()) is not None:
             term.director.worker_sessions.observe(observer, stored.sessions, now)
         left = [each.id for each in self._node.members() if each.state is MemberState.LEFT]
+        disks = self._disks()
         steps = term.director.decide(
-            stored, names, now=now, wall=wall, quorate_since=since, left=left
+            stored, names, now=now, wall=wall, quorate_since=since, left=left, disks=disks
         )
-        if self._node.config.cluster.auto_rebalance:
+        # With a full disk, a program might stop for a move that cannot be completed.
+        if self._node.config.cluster.auto_rebalance and not disks.full:
             steps += term.director.rebalance(stored, names, now=now)
         self._pause_s = pause_s(len(stored.programs), each_s=DECISION_PAUSE_S)
         self._publish(term.director.outcome.alerts)

@@ -33,6 +33,9 @@ class LeaderContext(StoreAccess, Protocol):
     def alert_program(self, signal: ClusterSignal) -> None:
         """Pass a signal about a program to the sender of alerts."""
 
+    def full_members(self) -> Mapping[NodeId, str]:
+        """The names of the members whose state disks are full, by id."""
+
     def observer(self) -> Observer | None:
         """The heartbeats that the component `hosting` has heard."""
 

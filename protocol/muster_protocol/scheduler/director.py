@@ -25,7 +25,7 @@ from muster_protocol.scheduler.capacity import Shortage
 from muster_protocol.scheduler.changes import ClusterSignal, PlannedChange
 from muster_protocol.scheduler.checks import Checks
 from muster_protocol.scheduler.decision import Decision
-from muster_protocol.scheduler.evictions import Evictions
+from muster_protocol.scheduler.evictions import NO_FULL_DISKS, Disks, Evictions
 from muster_protocol.scheduler.former_cluster import FormerCluster
 from muster_protocol.scheduler.images import Images
 from muster_protocol.scheduler.instances import CLOCK_SKEW_S
@@ -171,6 +171,7 @@ class Director:
         wall: float,
         quorate_since: float = 0.0,
         left: Collection[NodeId] = (),
+        disks: Disks = NO_FULL_DISKS,
     ) -> list[PlannedChange]:
         """The next changes. The caller commits them all before it calls this again. `names`: of the
         nodes. `quorate_since`: as in `KnownData`. `left`: the nodes that have left for good."""
@@ -211,7 +212,7 @@ class Director:
         )
         plan = Plan(decision)
         plan.make()
-        changes += self._evictions.decide(stored, decision)
+        changes += self._evictions.decide(stored, decision, disks)
         changes += self._trials.decide(decision) + stale_rollouts(stored)
         duplicated = self._new_duplicates(decision)
         changes += self._tracker.cancel_overdue(pending, hosts, decision.notes, now=now)

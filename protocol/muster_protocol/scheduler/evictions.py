@@ -7,7 +7,9 @@ snapshots, and reports their end in its heartbeats. If it does not, the keepers 
 An eviction itself ends nothing: only that report or the proof of the keepers does.
 
 A fault that all hosts share must evict nobody, also not when it is over. So the leader makes small
-commits while it waits, and waits anew if one of them was slow.
+commits while it waits, and waits anew if one of them was slow. Such a commit proves nothing on a
+full disk, where it may take the last space that the next start would need. So the leader also waits
+anew while there is no quorum without the full disks. Agents go anyway: they have nothing to lose.
 """
 
 from __future__ import annotations
@@ -15,6 +17,7 @@ from __future__ import annotations
 import math
 from typing import Final
 
+import msgspec
 from msgspec.structs import replace
 
 from muster_protocol.base.wire.keepers import EVICTED_MAX, Eviction
@@ -65,6 +68,19 @@ SLOW_COMMIT_S: Final = 4.0
 Held = tuple[InstanceKey, StoredRecord[Allocation]]
 
 
+class Disks(msgspec.Struct, frozen=True):
+    """What the leader knows of the members' state disks."""
+
+    full: tuple[NodeId, ...] = ()
+    """If this is empty, the other fields are not needed."""
+    voters_with_space: tuple[NodeId, ...] = ()
+    """Only those that are alive."""
+    majority: int = 0
+
+
+NO_FULL_DISKS: Final = Disks()
+
+
 class _CommitProbe:
     """Finds out whether commits work, from the store's revision."""
 
@@ -100,6 +116,9 @@ class Evictions:
         self._survey = survey
         self._sessions = survey.sessions
         self._probe = _CommitProbe()
+        self._disks = NO_FULL_DISKS
+        self._lacked_space_at = -math.inf
+        """When commits last depended on a full disk."""
         self._since: dict[str, float] = {}
         """Since when each host in trouble could have been evicted, by session."""
         self._ended_at: dict[int, float] = {}
@@ -136,11 +155,14 @@ class Evictions:
         others = (each.data.get(name) for each in workers if each.node != entry.record.node)
         return any(data is not None and data.mark == final for data in others)
 
-    def decide(self, stored: StoredPrograms, decision: Decision) -> list[PlannedChange]:
+    def decide(
+        self, stored: StoredPrograms, decision: Decision, disks: Disks
+    ) -> list[PlannedChange]:
         """The next evictions. `stored`: all records, not only those of the decision."""
         now = decision.now
         self._probe.observe(stored.revision, now)
         self._find_trouble(stored, now)
+        self._observe_disks(disks, stored, now)
         for session in stored.sessions:
             for (name, _), _ in self.under_way(session, stored):
                 if name in stored.programs:
@@ -177,6 +199,12 @@ class Evictions:
             is_cut_off = self._is_alive(session, now) is False
             self._since[session] = now if is_cut_off else before.get(session, now - unanswered_s)
 
+    def _observe_disks(self, disks: Disks, stored: StoredPrograms, now: float) -> None:
+        self._disks = disks
+        troubled = {stored.sessions[session].record.node for session in self._since}
+        if disks.full and len(set(disks.voters_with_space) - troubled) < disks.majority:
+            self._lacked_space_at = now
+
     def _is_alive(self, session: str, now: float) -> bool | None:
         renews = self._sessions.unanswered_s(session, now) < OVERDUE_AFTER_S
         return renews or self._sessions.reports.of(session).is_alive(now)
@@ -195,7 +223,9 @@ class Evictions:
         for instance, entry in held:
             declared = stored.programs.get(instance[0])
             program = declared.record if declared is not None else None
-            left_s = _wait_s(record, program) - waited_s
+            with_space_s = decision.now - self._lacked_space_at
+            counted_s = waited_s if _is_agent(program) else min(waited_s, with_space_s)
+            left_s = _wait_s(record, program) - counted_s
             helps = left_s <= CHECK_AHEAD_S and (
                 self._helps(instance, entry, program, decision)
                 or self._is_spare_front(instance[0], entry.record, stored)
@@ -239,10 +269,11 @@ class Evictions:
         if name not in decision.stored.programs:
             return False  # the next decision knows where its other instances are
         hosts = decision.hosts
+        full = () if _is_agent(program) else self._disks.full
         nodes = [
             each.node
             for each in hosts.evaluate(name, program)
-            if not each.why_not and hosts.session(each.node) not in self._since
+            if not (each.why_not or each.node in full or hosts.session(each.node) in self._since)
         ]
         if program.data is None or decision.stored.is_gated(instance):
             return bool(nodes)
@@ -283,6 +314,10 @@ class Evictions:
             within_s += HANGING_SNAPSHOT_TIMEOUT_S if is_hanging else SNAPSHOT_TIMEOUT_S
         number = stored.sessions[session].record.eviction.number + 1
         return Eviction(number, tuple(entry.revision for _, entry in evicted), within_s)
+
+
+def _is_agent(program: Program | None) -> bool:
+    return program is not None and is_agent(program.task)
 
 
 def _wait_s(record: WorkerSession, program: Program | None) -> float:

@@ -97,6 +97,18 @@ def disks(
     each(hosts, fault.end)
 
 
+def full_and_dead(cluster: Cluster, seconds: float) -> None:
+    """The other hosts can still commit an eviction, but perhaps not the next start."""
+    cluster.arrange()
+    others = [cluster.ingress, cluster.spare]
+    cluster.begin()
+    each(others, FULL.begin)
+    DEAD.begin(cluster.stack)
+    FULL.last(others, seconds)
+    each(others, FULL.end)
+    DEAD.end(cluster.stack)
+
+
 def maintenance(
     fault: Fault, which: Literal["leader", "follower"], cluster: Cluster, seconds: float
 ) -> None:
@@ -179,6 +191,7 @@ EVENTS: Final = {
     "full-all": Event(partial(disks, FULL, "all"), 120),
     "full-with-leader": Event(partial(disks, FULL, "leader"), 120, EVICTION_S),
     "full-followers": Event(partial(disks, FULL, "followers"), 120),
+    "full-and-dead": Event(full_and_dead, 120, EVICTION_S + ELECTION_S),
     "off-dead-leader": Event(partial(maintenance, DEAD, "leader"), 120),
     "off-dead-follower": Event(partial(maintenance, DEAD, "follower"), 120),
     "off-stalled-leader": Event(partial(maintenance, STALLED, "leader"), 120),
