@@ -52,7 +52,7 @@ ExecStopPost=-/usr/local/bin/docker rm --force shop
 
 LOOPS: Final = """
 [ -e /dev/loop-control ] || mknod /dev/loop-control c 10 237
-for n in 0 1 2 3 4 5 6 7; do [ -e /dev/loop$n ] || mknod /dev/loop$n b 7 $n; done
+for n in $(seq 0 255); do [ -e /dev/loop$n ] || mknod /dev/loop$n b 7 $n; done
 truncate -s 16M /root/disk && mkfs.ext4 -q /root/disk
 """
 """A container begins without devices."""
