@@ -9,7 +9,8 @@ from muster.base.world import SeededEntropy
 from muster.store.disaster_recovery import read_voter, recover
 from muster_protocol.base.crypto.keyring import Keyring
 from muster_protocol.errors import OutcomeUnknown
-from muster_protocol.programs.records import PAUSE, Program
+from muster_protocol.programs.postgres.declaration import PRIMARY_LOCK
+from muster_protocol.programs.records import PAUSE, Program, Task
 from muster_protocol.store.commands import Get, NotFound, Put
 from muster_simulator.cluster import SECRET
 from muster_simulator.machines.disk import CAPACITY_BYTES
@@ -218,6 +219,42 @@ async def test_a_host_with_a_full_disk_is_no_reason_to_evict() -> None:
         assert site.on("pair") == [victim]
         other.host.disk.capacity_bytes = CAPACITY_BYTES
         assert await site.moved_s(victim, "pair") < 20.0
+
+
+@seeded
+async def test_an_evicted_program_avoids_a_full_disk() -> None:
+    async with kept_site(size=5) as site:
+        victim, other, *_ = site.followers
+        program = Program(task=TASK, prefer=(victim.name, other.name))
+        await ask(site.leader, "programs.put", name="web", program=program)
+        await site.cluster.until(lambda: site.on("web") == [victim])
+        fill_nearly(other)
+        await break_host(site, victim, "daemon")
+        await site.moved_s(victim, "web")
+        assert site.on("web") != [other]
+
+
+@seeded
+async def test_a_full_disk_does_not_keep_a_removed_program_running() -> None:
+    async with kept_site() as site:
+        victim, other = site.followers
+        fill_nearly(other)
+        await break_host(site, victim, "daemon")
+        await ask(site.leader, "programs.remove", name=victim.name)
+        await site.cluster.until(lambda: not site.on(victim.name), 42.0)
+
+
+@seeded
+async def test_a_full_disk_does_not_hold_the_address_of_a_database_back() -> None:
+    async with kept_site() as site:
+        victim, other = site.followers
+        task = Task(address="192.0.2.90/24", where=("/bin/test", PRIMARY_LOCK))
+        program = Program(task=task, on=(victim.name, other.name), prefer=(victim.name,))
+        await ask(site.leader, "programs.put", name="address", program=program)
+        await site.cluster.until(lambda: site.on("address") == [victim])
+        fill_nearly(other)
+        await break_host(site, victim, "daemon")
+        assert await site.moved_s(victim, "address") < 42.0
 
 
 @pytest.mark.parametrize("is_forgotten", [False, True])

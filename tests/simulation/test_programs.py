@@ -389,6 +389,28 @@ async def test_a_host_with_a_critical_check_takes_no_programs(
         assert [host.name for host in shown.hosts if host.is_drained] == [sick.name]
 
 
+async def test_an_automatic_drain_waits_while_the_store_is_read_only(
+    monkeypatch: pytest.MonkeyPatch, autojump_clock: object
+) -> None:
+    monkeypatch.setattr(recovery, "REMEDY_DELAY_S", 5.0)
+    async with site() as here:
+        holder, _ = await holder_and_leader(here)
+        disks = [node.host.disk for node in here.cluster.nodes if node is not holder]
+        capacity_bytes = disks[0].capacity_bytes
+        for disk in disks:
+            disk.capacity_bytes = disk.used_bytes() + 2**24
+        await trio.sleep(10.0)
+        found = Problem("check:raid", holder.name, ERROR, "", "", 0.0, drains=True)
+        monkeypatch.setattr(
+            Checks, "problems", lambda self: (found,) * (self._node.name == holder.name)
+        )
+        await trio.sleep(40.0)
+        assert here.on() == [holder]
+        for disk in disks:
+            disk.capacity_bytes = capacity_bytes
+        await here.cluster.until(lambda: here.on() not in ([], [holder]), 40.0)
+
+
 async def test_a_program_moves_when_the_leaders_host_dies_with_it(autojump_clock: object) -> None:
     async with site() as here:
         _, leader = await holder_and_leader(here)

@@ -29,6 +29,7 @@ from muster_protocol.scheduler.replicas import Replicas
 from muster_protocol.scheduler.stored import InstanceKey, StoredPrograms
 from muster_protocol.scheduler.worker_sessions import WorkerSessions
 from muster_protocol.store.commands import Delete, Put
+from muster_protocol.types import NodeId
 
 
 class HostSearch(Protocol):
@@ -59,6 +60,7 @@ class Decision:
         sessions: WorkerSessions,
         has_clock_jumped: bool,
         may_assign: bool,
+        full_disks: tuple[NodeId, ...],
         cluster_version: int,
         now: float,
         wall: float,
@@ -66,7 +68,8 @@ class Decision:
         """`states`: what the workers report, by session and epoch. `checks`, `missed`, `leaving`:
         these results of the previous decision. Workers may not know yet that an instance is
         leaving. `has_clock_jumped`: the wall clock has just been set ahead, so there were no runs
-        to miss. `may_assign`: whether free instances are assigned to hosts."""
+        to miss. `may_assign`: whether free instances are assigned to hosts. `full_disks`: the hosts
+        whose state disks are full."""
         self.stored = stored
         self.hosts = hosts
         self.states = states
@@ -77,6 +80,7 @@ class Decision:
         self.previous_leaving = leaving
         self.has_clock_jumped = has_clock_jumped
         self.may_assign = may_assign
+        self.full_disks = full_disks
         self.cluster_version = cluster_version
         self.now = now
         self.wall = wall

@@ -206,6 +206,7 @@ class Director:
             sessions=self.worker_sessions,
             has_clock_jumped=now - self._clock_jumped < CLOCK_JUMP_QUIET_S,
             may_assign=may_assign,
+            full_disks=disks.full,
             cluster_version=self._trials.cluster_version(),
             now=now,
             wall=wall,

@@ -9,7 +9,8 @@ An eviction itself ends nothing: only that report or the proof of the keepers do
 A fault that all hosts share must evict nobody, also not when it is over. So the leader makes small
 commits while it waits, and waits anew if one of them was slow. Such a commit proves nothing on a
 full disk, where it may take the last space that the next start would need. So the leader also waits
-anew while there is no quorum without the full disks. Agents go anyway: they have nothing to lose.
+anew while there is no quorum without the full disks, except for instances that are of no use where
+they are.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from msgspec.structs import replace
 
 from muster_protocol.base.wire.keepers import EVICTED_MAX, Eviction
 from muster_protocol.programs import fronts, ingress
+from muster_protocol.programs.postgres.declaration import is_database_address
 from muster_protocol.programs.records import (
     COMMIT_PROBE,
     LIVE,
@@ -116,7 +118,6 @@ class Evictions:
         self._survey = survey
         self._sessions = survey.sessions
         self._probe = _CommitProbe()
-        self._disks = NO_FULL_DISKS
         self._lacked_space_at = -math.inf
         """When commits last depended on a full disk."""
         self._since: dict[str, float] = {}
@@ -200,7 +201,6 @@ class Evictions:
             self._since[session] = now if is_cut_off else before.get(session, now - unanswered_s)
 
     def _observe_disks(self, disks: Disks, stored: StoredPrograms, now: float) -> None:
-        self._disks = disks
         troubled = {stored.sessions[session].record.node for session in self._since}
         if disks.full and len(set(disks.voters_with_space) - troubled) < disks.majority:
             self._lacked_space_at = now
@@ -224,7 +224,8 @@ class Evictions:
             declared = stored.programs.get(instance[0])
             program = declared.record if declared is not None else None
             with_space_s = decision.now - self._lacked_space_at
-            counted_s = waited_s if _is_agent(program) else min(waited_s, with_space_s)
+            is_useless = _is_useless(instance, program, decision)
+            counted_s = waited_s if is_useless else min(waited_s, with_space_s)
             left_s = _wait_s(record, program) - counted_s
             helps = left_s <= CHECK_AHEAD_S and (
                 self._helps(instance, entry, program, decision)
@@ -256,8 +257,8 @@ class Evictions:
         decision: Decision,
     ) -> bool:
         """Whether an instance should not run at all, or would start on another host."""
-        name, slot = instance
-        if program is None or not program.is_wanted or slot not in decision.slots(name, program):
+        name = instance[0]
+        if program is None or _is_unwanted(instance, program, decision):
             return True
         if program.everywhere or decision.lists.why_not_withdraw(name):
             return False
@@ -269,7 +270,7 @@ class Evictions:
         if name not in decision.stored.programs:
             return False  # the next decision knows where its other instances are
         hosts = decision.hosts
-        full = () if _is_agent(program) else self._disks.full
+        full = () if _is_useless(instance, program, decision) else decision.full_disks
         nodes = [
             each.node
             for each in hosts.evaluate(name, program)
@@ -316,8 +317,17 @@ class Evictions:
         return Eviction(number, tuple(entry.revision for _, entry in evicted), within_s)
 
 
-def _is_agent(program: Program | None) -> bool:
-    return program is not None and is_agent(program.task)
+def _is_unwanted(instance: InstanceKey, program: Program, decision: Decision) -> bool:
+    name, slot = instance
+    return not program.is_wanted or slot not in decision.slots(name, program)
+
+
+def _is_useless(instance: InstanceKey, program: Program | None, decision: Decision) -> bool:
+    """Whether an eviction does no harm even if no start follows. An agent needs its daemon, and a
+    database's address is evicted only if its primary is elsewhere."""
+    if program is None or _is_unwanted(instance, program, decision):
+        return True
+    return is_agent(program.task) or is_database_address(program)
 
 
 def _wait_s(record: WorkerSession, program: Program | None) -> float:

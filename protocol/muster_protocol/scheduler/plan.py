@@ -424,7 +424,7 @@ class Plan:
         # The usual case: the first that fits is best.
         if self._favours_no_host(instance, allocation):
             best = self._hosts.best(name, program)
-            if best is not None:
+            if best is not None and best.node not in decision.full_disks:
                 return best
             if may_wait and self._hosts.must_check(name, program):
                 decision.notes[instance] = say(Code.CHECKING)
@@ -453,7 +453,10 @@ class Plan:
         for choice in fitting:
             if move is not None and choice.name == move.record:
                 return choice
-        return kind.pick_host(decision, instance, allocation, fitting)
+        # A full disk is the last choice, but no reason to leave the present host.
+        full = set(decision.full_disks) - {allocation.node}
+        with_space = [choice for choice in fitting if choice.node not in full]
+        return kind.pick_host(decision, instance, allocation, with_space or fitting)
 
     def _awaits_conversion(
         self, instance: InstanceKey, allocation: Allocation, choices: list[Choice]

@@ -67,6 +67,8 @@ class Recovery:
         if leadership is not None:
             await self._undrain(leadership, problems, wall)
         self._tried = {step: at for step, at in self._tried.items() if now - at < RETRY_INTERVAL_S}
+        if node.why_read_only():  # the last space may suffice for a stop, but not for the start
+            problems = [problem for problem in problems if remedy(problem) != "drain"]
         if not any(remedy(problem) for problem in problems):
             return
         hosts, needed = await self._hosts() if leadership is not None else ({}, [])

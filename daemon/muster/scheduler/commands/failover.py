@@ -97,7 +97,7 @@ def _consequence(row: HostLeaseRow, *, is_pause: bool) -> str:
         fix = ": drain it, or restart its muster-worker" if row.is_old_worker else ""
         return f"its programs may stop without the network{fix}"
     if row.contact == "worker-only":
-        return "those of its programs that can start elsewhere are evicted soon"
+        return "its programs that can start elsewhere are evicted soon, unless other disks are full"
     return (
         f"its programs move only after {short_duration(row.timeout_s)} of silence; "
         f"if it is switched off: muster fence --confirmed {row.name}"
