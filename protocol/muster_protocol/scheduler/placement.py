@@ -236,13 +236,12 @@ def _rank(
     """The sort key of hosts: a preferred host comes before one with a better score."""
     is_preferred = choice.name in program.prefer
     preference = program.prefer.index(choice.name) if is_preferred else len(program.prefer)
-    is_last = (
-        bool(choice.why_not),
-        choice.node == avoid,
-        choice.shares_port,
-        not choice.has_capacity,
-    )
-    return *is_last, preference, -choice.score, choice.node
+    return bool(choice.why_not), *flaws(choice, avoid), preference, -choice.score, choice.node
+
+
+def flaws(choice: Choice, avoid: str) -> tuple[bool, bool, bool]:
+    """Why a program may fail on a host that fits, the worst first."""
+    return choice.node == avoid, choice.shares_port, not choice.has_capacity
 
 
 def _with_defaults(fractions: list[float | None]) -> list[float]:

@@ -453,10 +453,17 @@ class Plan:
         for choice in fitting:
             if move is not None and choice.name == move.record:
                 return choice
-        # A full disk is the last choice, but no reason to leave the present host.
-        full = set(decision.full_disks) - {allocation.node}
-        with_space = [choice for choice in fitting if choice.node not in full]
-        return kind.pick_host(decision, instance, allocation, with_space or fitting)
+        return kind.pick_host(decision, instance, allocation, self._with_space(allocation, fitting))
+
+    def _with_space(self, allocation: Allocation, fitting: list[Choice]) -> list[Choice]:
+        """These hosts without those whose disks are full. But a full disk is no reason to leave the
+        present host, or to take one on which the program is more likely to fail."""
+        full = set(self._decision.full_disks) - {allocation.node}
+        others = [choice for choice in fitting if choice.node not in full]
+        avoid = instances.avoided(allocation)
+        if others and placement.flaws(others[0], avoid) <= placement.flaws(fitting[0], avoid):
+            return others
+        return fitting
 
     def _awaits_conversion(
         self, instance: InstanceKey, allocation: Allocation, choices: list[Choice]
