@@ -76,3 +76,21 @@ def test_members_are_deployed_and_restarted_one_by_one(
         )
     file.write_text(muster(node, "export", "shop"))
     assert "unchanged: shop" in muster(node, "apply", "--yes", str(file))
+
+
+def test_a_health_command_has_the_variables_of_its_program(
+    shared_hosts: LocalCluster, tmp_path: Path
+) -> None:
+    show = "echo $MUSTER_EPOCH $MUSTER_SLOT $(cat $MUSTER_SECRETS/word)"
+    (tmp_path / "word").write_text("sesame")
+    (tmp_path / "till.toml").write_text(f"""
+        [till]
+        secret = ["word=word"]
+        command = ["sh", "-c", "{show} > {tmp_path}/command; exec sleep 1000"]
+        health = "{show} > {tmp_path}/new; mv {tmp_path}/new {tmp_path}/check"
+    """)
+    node = shared_hosts.nodes[0]
+    muster(node, "apply", "--yes", str(tmp_path / "till.toml"))
+    muster(node, "rm", "till")
+    assert (tmp_path / "command").read_text().endswith(" 0 sesame\n")
+    assert (tmp_path / "check").read_text() == (tmp_path / "command").read_text()

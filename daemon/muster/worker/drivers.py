@@ -31,7 +31,7 @@ from muster.worker.groups.parents import new_parent
 from muster.worker.health import why_unreachable
 from muster.worker.host.config_files import ConfigFiles
 from muster.worker.host.gpus import Gpus
-from muster.worker.host.host_command import Commands, ProcessSpec
+from muster.worker.host.host_command import INSTANCE_VARIABLES, Commands, ProcessSpec
 from muster.worker.host.ingress_command import ingress_command, why_no_ingress
 from muster.worker.host.postgres_command import postgres_command, why_no_postgres
 from muster.worker.host.processes import Processes
@@ -174,6 +174,8 @@ class CommandDriver(WorkloadDriver[workloads.Command | workloads.Ingress]):
             host.files.of_command(run.task.files, command.account) as instance.variables,
             contextlib.ExitStack() as cleanup,
         ):
+            for name in command.environment.keys() & INSTANCE_VARIABLES:
+                instance.variables[name] = command.environment[name]
             if run.task.data and not host.processes.have_cgroups:
                 parent = new_parent(run.name, None, runtime=host.runtime, clock=host.clock)
                 instance.parent = cleanup.enter_context(parent).path

@@ -33,6 +33,9 @@ from muster_protocol.programs.workloads import is_host_process
 INHERITED_VARIABLES: Final = ("PATH", "LANG", "TZ", "MUSTER_SOCKET")
 """The worker's own variables that programs get. The others are about the worker."""
 
+INSTANCE_VARIABLES: Final = ("MUSTER_EPOCH", "MUSTER_SLOT", "MUSTER_SECRETS")
+"""Those that `Commands.of_instance` adds, apart from the token's."""
+
 TOKEN_FILE: Final = "token"  # noqa: S105 (a file name)
 
 NO_TOKEN: Final = "the leader cannot read its token: declare it again, then restart it"  # noqa: S105 (a message)
