@@ -465,7 +465,7 @@ def _of_lost_changes(
                 until = origin.until
             text += f"from {_local(origin.wall)} "
         text += f"until {_local(until)}: {path}"
-        text += f" (the newest of {len(stranded)}: muster data {name})" if len(stranded) > 1 else ""
+        text += f" (one of {len(stranded)}: muster data {name})" if len(stranded) > 1 else ""
         next_step = "fetch what you need from that directory, and delete it"
         if path == program.task.data:
             next_step = (

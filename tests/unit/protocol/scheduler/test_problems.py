@@ -352,7 +352,7 @@ def test_the_newest_lost_changes_are_reported_and_not_the_files_of_a_package() -
     assert severity == "warning"
     copy = "n2 keeps a copy of wiki with any changes that the other hosts lack"
     assert text.startswith(f"{copy}, until 2027-01-15 ")
-    assert text.endswith(": /srv/.wiki.muster/aside-2 (the newest of 2: muster data wiki)")
+    assert text.endswith(": /srv/.wiki.muster/aside-2 (one of 2: muster data wiki)")
 
 
 def test_changes_that_the_ingress_has_lost_need_no_operator() -> None:
