@@ -11,6 +11,7 @@ from muster_protocol.base.crypto.keyring import Keyring
 from muster_protocol.errors import OutcomeUnknown
 from muster_protocol.programs.postgres.declaration import PRIMARY_LOCK
 from muster_protocol.programs.records import PAUSE, Program, Task
+from muster_protocol.scheduler import evictions
 from muster_protocol.store.commands import Get, NotFound, Put
 from muster_simulator.cluster import SECRET
 from muster_simulator.machines.disk import CAPACITY_BYTES
@@ -202,6 +203,49 @@ async def test_an_eviction_waits_while_commits_depend_on_a_full_disk(part: str, 
             for sim in filled:
                 sim.host.disk.capacity_bytes = CAPACITY_BYTES
         assert await site.moved_s(victim) < 20.0
+
+
+@pytest.fixture
+def disk_wait_s(monkeypatch: pytest.MonkeyPatch) -> float:
+    """A shorter wait for a full disk, because each simulated minute takes seconds."""
+    monkeypatch.setattr(evictions, "FULL_DISK_WAIT_S", 90.0)
+    return evictions.FULL_DISK_WAIT_S
+
+
+@seeded
+async def test_a_disk_that_stays_low_only_delays_an_eviction(disk_wait_s: float) -> None:
+    async with kept_site(has_witness=True) as site:
+        victim, witness = site.followers
+        fill_nearly(witness)
+        await break_host(site, victim, "daemon")
+        async with site.undisturbed(disk_wait_s - 60.0):
+            await trio.sleep(60.0)
+            problems = (await ask(site.leader, "status")).problems
+        (held,) = (problem for problem in problems if problem.key == "lease")
+        assert held.next.endswith(f"free disk space on {witness.name}")
+        assert await site.moved_s(victim) < 60.0
+
+
+@seeded
+async def test_a_disk_that_runs_out_keeps_holding_an_eviction_back(disk_wait_s: float) -> None:
+    async with kept_site() as site:
+        victim, other = site.followers
+        disk = other.host.disk
+
+        def journal_bytes() -> int:
+            return sum(len(file.data) for name, file in disk.files.items() if "journal" in name)
+
+        limit = journal_bytes() + 10_000  # enough for an ordinary wait and a move
+        fill_nearly(other)
+        async with site.undisturbed(0.0):
+            await break_host(site, victim, "daemon")
+            with trio.move_on_after(disk_wait_s + LONG_S + 20.0):
+                while True:
+                    if journal_bytes() > limit:
+                        disk.capacity_bytes = disk.used_bytes() - disk.reserved_bytes
+                    await trio.sleep(1.0)
+        disk.capacity_bytes = CAPACITY_BYTES
+        assert await site.moved_s(victim) < 60.0
 
 
 @seeded

@@ -133,6 +133,9 @@ class Faults(Protocol):
     def why_read_only(self) -> str:
         """Why the cluster takes no writes; "" if it does."""
 
+    def full_members(self) -> Mapping[NodeId, str]:
+        """The names of the members whose state disks are full, by id."""
+
 
 class HealthContext(StoreAccess, Faults, Protocol):
     """For the components `health` and `alerts`, and for the list of problems."""

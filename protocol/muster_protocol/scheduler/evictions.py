@@ -9,8 +9,9 @@ An eviction itself ends nothing: only that report or the proof of the keepers do
 A fault that all hosts share must evict nobody, also not when it is over. So the leader makes small
 commits while it waits, and waits anew if one of them was slow. Such a commit proves nothing on a
 full disk, where it may take the last space that the next start would need. So the leader also waits
-anew while there is no quorum without the full disks, except for instances that are of no use where
-they are.
+while there is no quorum without the full disks, except for instances that are of no use where they
+are. That wait ends after minutes of working commits: the disk is then only low, perhaps for weeks,
+and nobody restarts a program that crashes beside a dead daemon.
 """
 
 from __future__ import annotations
@@ -67,11 +68,14 @@ PROBE_INTERVAL_S: Final = 1.0
 SLOW_COMMIT_S: Final = 4.0
 """A slower commit counts as an interruption. A disk counts as hanging after 5 s."""
 
+FULL_DISK_WAIT_S: Final = 300.0
+"""The probes of this time take far more space than an eviction and the next start."""
+
 Held = tuple[InstanceKey, StoredRecord[Allocation]]
 
 
 class Disks(msgspec.Struct, frozen=True):
-    """What the leader knows of the members' state disks."""
+    """Which state disks are full, and whether the quorum needs them."""
 
     full: tuple[NodeId, ...] = ()
     """If this is empty, the other fields are not needed."""
@@ -118,8 +122,10 @@ class Evictions:
         self._survey = survey
         self._sessions = survey.sessions
         self._probe = _CommitProbe()
+        self._lacks_space_since = math.inf
+        """Since when an eviction would depend on a full disk; infinite if it would not."""
         self._lacked_space_at = -math.inf
-        """When commits last depended on a full disk."""
+        """When that last held evictions back."""
         self._since: dict[str, float] = {}
         """Since when each host in trouble could have been evicted, by session."""
         self._ended_at: dict[int, float] = {}
@@ -177,7 +183,8 @@ class Evictions:
             entry = stored.sessions[session]
             waited_s = now - max(since, self._probe.resumed_at)
             evicted = self._choose(held, entry.record, waited_s, stored, decision)
-            needs_probe |= bool(evicted) or waited_s < _wait_s(entry.record, None)
+            probed_s = min(waited_s, now - self._lacked_space_at)
+            needs_probe |= bool(evicted) or probed_s < _wait_s(entry.record, None)
             if evicted and self._probe.works(now):
                 record = replace(entry.record, eviction=self._eviction(session, evicted, stored))
                 put = Put(SESSIONS + session, record_bytes(record), entry.revision)
@@ -202,7 +209,12 @@ class Evictions:
 
     def _observe_disks(self, disks: Disks, stored: StoredPrograms, now: float) -> None:
         troubled = {stored.sessions[session].record.node for session in self._since}
-        if disks.full and len(set(disks.voters_with_space) - troubled) < disks.majority:
+        has_quorum = len(set(disks.voters_with_space) - troubled) >= disks.majority
+        if has_quorum or not (troubled and disks.full):
+            self._lacks_space_since = math.inf
+            return
+        self._lacks_space_since = min(self._lacks_space_since, now)
+        if now < max(self._lacks_space_since, self._probe.resumed_at) + FULL_DISK_WAIT_S:
             self._lacked_space_at = now
 
     def _is_alive(self, session: str, now: float) -> bool | None:

@@ -108,10 +108,15 @@ def former_workers(hosts: Iterable[str]) -> tuple[str, str]:
 
 
 def lease_problems(
-    overview: Overview, names: Mapping[NodeId, str], present: Collection[NodeId], *, wall: float
+    overview: Overview,
+    names: Mapping[NodeId, str],
+    present: Collection[NodeId],
+    *,
+    full: Collection[str] = (),
+    wall: float,
 ) -> Iterator[Problem]:
     """Programs on hosts that do not renew, and hosts that ignore a pause. `present`: the nodes
-    whose daemon answers."""
+    whose daemon answers. `full`: the hosts whose state disks are full."""
     for lease in overdue_leases(overview):
         name = names.get(lease.node, lease.node[:8])
         if not (programs := ", ".join(programs_under(overview, lease))):
@@ -120,6 +125,8 @@ def lease_problems(
             text = f"{name} still holds {programs}, but its musterd does not report to the leader"
             text += ", so a crash there goes unnoticed"
             fix = f"on {name}: muster status; systemctl status musterd"
+            if others := ", ".join(sorted(set(full) - {name})):
+                fix += f". An eviction may wait for free disk space on {others}"
         else:
             text = f"{name} is silent, and {programs} cannot start elsewhere: {_why_open(lease)}"
             fix = f"bring {name} back; or switch it off, then: muster fence --confirmed {name}"

@@ -153,7 +153,8 @@ class SlowProblems:
         now = node.clock.now()
         wall = node.clock.wall()
         present = [node.me, *(member.id for member in node.others())]
-        yield from lease_problems(overview, node.names(), present, wall=wall)
+        full = node.full_members().values()
+        yield from lease_problems(overview, node.names(), present, full=full, wall=wall)
         voters = store.evidence().voters
         yield from self._keepers.read(overview.leases, node.members(), voters, now=now, wall=wall)
 
