@@ -43,9 +43,9 @@ SUBJECTS: Final = {
     "postgres": "postgres",
     "programs": "cron deployments jobs programs scrambled_reasons",
     "runtime": "agents agents_page queue_* resources stuck_threads variable*",
-    "scheduler": """deployments failover* fencing gpus_swarm groups image_digests jobs maintenance
-        keeper* member_updates names ports programs* resolvers rollback_note rollouts* spread_*
-        verdicts""",
+    "scheduler": """deployments failover* fencing gpus_swarm groups image_digests jobs keeper*
+        maintenance member_updates names placement* ports programs* resolvers rollback_note
+        rollouts* spread_* verdicts""",
     "shared": "banlist shared_*",
     "signals": "built_in_signals router_*",
     "simulator": "*_swarm regressions simulate",
