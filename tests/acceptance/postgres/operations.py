@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 import subprocess
 import time
 from typing import Final
@@ -217,7 +218,9 @@ def lost_wal(cluster: Cluster) -> None:
     limits = "muster postgres ctl db -- edit-config --force --pg wal_keep_size={0} "
     limits += "--pg max_slot_wal_keep_size={1}"
     cluster.run(f"{limits.format('16MB', '16MB')} && muster drain {standby.name}")
-    switch = "-c 'SELECT pg_switch_wal()' -c CHECKPOINT "
+    # The commit waits for the synchronous standby. If that lagged, it would lose its WAL too.
+    commit = "SELECT pg_logical_emit_message(true, 'test', '')"
+    switch = f"-c 'SELECT pg_switch_wal()' -c {shlex.quote(commit)} -c CHECKPOINT "
     cluster.run(f"muster postgres psql db -- {switch * 6}")
     cluster.run(f"{limits.format('1GB', '8GB')} && muster undrain {standby.name}")
     cluster.await_problem(f"on {standby.name} is behind")
