@@ -28,7 +28,8 @@ T = TypeVar("T")
 
 BRIDGE: Final = "br0"
 NETWORK: Final = "10.77.0"
-BOOT_S: Final = 60.0
+BOOT_S: Final = 180.0
+"""Twelve hosts may share two cores. A boot then takes more than a minute."""
 POWER_OFF_S: Final = 20.0
 COMMAND_S: Final = 120.0
 PAUSE_S: Final = 0.1
