@@ -239,6 +239,7 @@ def test_a_consumer_waits_for_the_queue_and_the_cluster(
     ]
     with muster.Client(str(daemon.path)) as cluster:
         assert next(cluster.queue("mails").work()).data == "anna"
+        wait_for(lambda: mails.ended)  # or the end of the dropped job may get the next refusal
         mails.refusals = [refusal(Code.NOT_FOUND, "there is no agent 'mail'")]
         with pytest.raises(muster.NotFound):
             next(cluster.queue("mail").work())
