@@ -31,6 +31,7 @@ ALLOW: Final = (
 STEPS_MAX: Final = 6
 RECOVERY_TIMEOUT_S: Final = 240.0
 COMMAND_TIMEOUT_S: Final = 900.0
+NEW_STANDBY_TIMEOUT_S: Final = 20.0
 POLL_INTERVAL_S: Final = 2.0
 
 LAUNCHER: Final = '#!/bin/sh\nPYTHONPATH=/opt/patroni exec python3 /opt/patroni/bin/{} "$@"\n'
@@ -128,6 +129,20 @@ class Cluster:
         now = time.monotonic()
         what = f"no commit through {address or 'any host'}"
         self.up.until(lambda: self.ledger.since(now, address), RECOVERY_TIMEOUT_S, what)
+
+    def drain(self, host: Host) -> None:
+        """Right after a promotion, Patroni may drop its synchronous standby and choose it again.
+        muster refuses to drain the primary meanwhile, so that one refusal is retried."""
+        deadline = time.monotonic() + NEW_STANDBY_TIMEOUT_S
+        while True:
+            try:
+                self.run(f"muster drain {host.name}")
+            except Failed as error:
+                if "no synchronous standby yet" not in str(error) or time.monotonic() > deadline:
+                    raise
+                time.sleep(POLL_INTERVAL_S)
+            else:
+                return
 
     def await_problem(self, text: str) -> None:
         """Wait until a problem is grave enough for an alert."""

@@ -140,7 +140,7 @@ def drains(cluster: Cluster, peer: Peer, rounds: int) -> str:
         theirs = peer.roles()[0]
         began = _random_moment()
         theirs.run("systemctl stop --no-block peer")
-        cluster.run(f"muster drain {ours.name}")
+        cluster.drain(ours)
         theirs.run("systemctl stop peer")
         gaps.append(peer.gaps(began))
         theirs.run(f"systemctl start peer && muster undrain {ours.name}")

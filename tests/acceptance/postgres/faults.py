@@ -63,7 +63,7 @@ def frozen(pattern: str) -> Fault:
 
 
 def drain(cluster: Cluster, host: Host, _seconds: float) -> None:
-    cluster.run(f"muster drain {host.name}")
+    cluster.drain(host)
     cluster.await_commit()
     cluster.run(f"muster undrain {host.name}")
 
