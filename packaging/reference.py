@@ -21,7 +21,7 @@ from muster_protocol.base import features
 FOLDER: Final = ROOT / "docs/reference"
 NOTICE: Final = "<!-- Generated from the code by `make docs`. Do not edit. -->"
 COMPATIBILITY: Final = ROOT / "docs/reference/compatibility.md"
-WORKERS: Final = {0: "any", 3: "0.4", 5: "0.4", 6: "0.5", 7: "0.6"}
+WORKERS: Final = {0: "any", 3: "0.4", 5: "0.4", 6: "0.5", 7: "0.6", 8: "0.7"}
 """The first release whose worker has at least this version."""
 
 

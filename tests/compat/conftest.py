@@ -45,6 +45,12 @@ def before_blobs(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="session")
+def before_keepers(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The first release with blobs and routes. It has no keepers, pages or databases."""
+    return release("0.5.0", tmp_path_factory)
+
+
+@pytest.fixture(scope="session")
 def previous(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The release before this one."""
     return release(RELEASES[-1], tmp_path_factory)

@@ -172,6 +172,7 @@ def test_the_status_of_each_node_is_read_by_the_earlier_releases(
     before_volumes: Path,
     before_roles: Path,
     before_blobs: Path,
+    before_keepers: Path,
     previous: Path,
 ) -> None:
     """Their command `muster` reads the status with the same client as other programs. One of the
@@ -179,8 +180,9 @@ def test_the_status_of_each_node_is_read_by_the_earlier_releases(
     cluster = make_cluster(4, founders=3, settings=UNKNOWN)
     cluster.start()
     cluster.wait_for_leader()
+    releases = oldest, before_volumes, before_roles, before_blobs, before_keepers, previous
     for node in cluster.nodes:
-        for release in (oldest, before_volumes, before_roles, before_blobs, previous):
+        for release in releases:
             wait_for(functools.partial(reads_status, node, release), IN_TIME_S, "it is not read")
 
 

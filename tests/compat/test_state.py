@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import json
 import os
-import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -17,7 +16,7 @@ import pytest
 import trio
 
 from compat import users
-from muster.base.files import DiskFiles, write_atomically
+from muster.base.files import write_atomically
 from muster_protocol.base.crypto.keyring import Keyring
 from muster_protocol.types import Severity
 from muster_simulator.cluster import SECRET
@@ -63,13 +62,15 @@ async def test_a_cluster_goes_on_from_the_disks_of_an_earlier_release(
 
 
 @pytest.mark.parametrize("states", WITH_USERS, ids=lambda path: path.name)
-def test_every_record_is_read_as_the_earlier_release_reads_it(states: Path, tmp_path: Path) -> None:
+async def test_every_record_is_read_as_the_earlier_release_reads_it(states: Path) -> None:
+    """Pages are in the simulator's format here. `test_stored_files.py` opens those in SQLite."""
     recorded = json.loads((states / "records.json").read_text(encoding="utf-8"))
-    for node in ("n1", "n2", "n3"):
-        files = DiskFiles(shutil.copytree(states / node, tmp_path / node))
-        found = users.records(files, Keyring([SECRET], label="muster"))
-        for key, record in recorded.items():
-            assert has_all(found.get(key), record), f"{key}: {record} is read as {found.get(key)}"
+    async with node_cluster(3) as cluster:
+        for sim in cluster.nodes:
+            lay_down(states / sim.name, sim)
+            found = users.records(sim.host.disk.mount(), Keyring([SECRET], label="muster"))
+            for key, record in recorded.items():
+                assert has_all(found.get(key), record), f"{key} is read as {found.get(key)}"
 
 
 def has_all(now: Any, then: Any) -> bool:

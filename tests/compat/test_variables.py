@@ -108,7 +108,9 @@ def run_with(release: Path, state: Any, rows: int = 0) -> Any:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", ["before_volumes", "before_roles", "before_blobs", "previous"])
+@pytest.mark.parametrize(
+    "release", ["before_volumes", "before_roles", "before_blobs", "before_keepers", "previous"]
+)
 def test_a_stored_variable_keeps_its_results_its_pin_and_its_step(
     release: str, request: pytest.FixtureRequest
 ) -> None:
@@ -118,7 +120,7 @@ def test_a_stored_variable_keeps_its_results_its_pin_and_its_step(
         async with AgentHarness(Heat(state=saved)) as heat:
             assert await heat.call("Tried") == [{"value": 1.0, "mean": 0.9, "results": 1}]
             assert await heat.call("Feedback", value=0.0, result=True) == 1.0
-            if release == "previous":  # since 0.5.0, a range of floats has finer steps
+            if release in ("before_keepers", "previous"):  # their ranges of floats have finer steps
                 await heat.call("Set", value=0.5)
                 return
             with pytest.raises(muster.UsageError, match=r"in steps of 1$"):

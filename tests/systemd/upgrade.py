@@ -28,13 +28,14 @@ PROGRAMS: Final = {
     "0.3.0": ("service", "tally", "backlog"),
     "0.4.0": ("service", "tally", "backlog"),
     "0.5.0": ("service", "tally", "backlog"),
+    "0.6.0": ("service", "tally", "backlog"),
 }
 """For each release. Queues and volumes came together."""
 
-WITH_BACKUP: Final = ("0.4.0", "0.5.0")
+WITH_BACKUP: Final = ("0.4.0", "0.5.0", "0.6.0")
 """The releases that have `muster backup`. Their tests need three more hosts."""
 
-WITH_DOWNGRADE: Final = "0.5.0"
+WITH_DOWNGRADE: Final = "0.6.0"
 DOWNGRADE: Final = "apt-get install -y --allow-downgrades -o Dpkg::Options::=--force-confold"
 
 NO_DAEMONS_S: Final = 35.0

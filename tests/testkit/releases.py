@@ -21,6 +21,7 @@ COMMITS: Final = {
     "0.3.0": "3abc00f7c69ee83a739f40f3173243d8d4de7ceb",
     "0.4.0": "9e03eb2ee258a2f86a4a57234fc9ac56f015fc4e",
     "0.5.0": "6f77a75d70295fc02f90643f821c7e401dc2b707",
+    "0.6.0": "93281ff0225dc96d6282eb1856ab271d1a4399ac",
 }
 """The commit of each release, the oldest first. Two releases call themselves 0.3.0. The early one
 has programs, but neither volumes nor queues."""

@@ -26,11 +26,12 @@ from muster_protocol.types import UInt
 # that this daemon does not know it.
 
 PROTOCOL_MAJOR = 1
-PROTOCOL_MINOR = 7
+PROTOCOL_MINOR = 8
 """Since 1, `kv.get` and `kv.list` take `seen`; `hosts.drain` and `safe-to-stop` take `vote`.
 Since 2, `programs.call` takes `may_defer`. Since 3, the hello takes a token. Since 4,
 `programs.call` takes `prefer` and `takes_chunks`. Since 5, it takes `is_json`, and since 6
-`takes_blobs`, `waited_s` and `trace_context`. Since 7, `ingress.backends` takes `list_receipt`."""
+`takes_blobs`, `waited_s` and `trace_context`. Since 7, `ingress.backends` takes `list_receipt`.
+`base.features` lists what later ones add."""
 
 Method = Annotated[str, msgspec.Meta(max_length=64)]
 """A method's name. The daemon looks it up in `methods.METHODS`, because a pattern would cost more

@@ -30,7 +30,7 @@ from muster_protocol.types import ClusterId
 
 MAJOR_VERSION: Final = 1
 MINOR_MIN: Final = 0
-MINOR_MAX: Final = 7
+MINOR_MAX: Final = 8
 """The minor versions that this release speaks on streams and in the log (`base.features`
 lists what each added). A node that knows the cluster's version speaks no lower one."""
 
