@@ -446,7 +446,7 @@ async def test_a_recovered_cluster_waits_for_the_workers_that_its_keeper_hears()
         for sim in site.nodes:
             await site.cluster.crash(sim)
         files = survivor.host.disk.mount()
-        recover(files, read_voter(files), SeededEntropy("new cluster"))
+        recover(files, read_voter(files), SeededEntropy("new cluster"), wall=1.8e9)
         survivor.host.disk.unmount()
         await site.cluster.start(survivor)
         await trio.sleep(5.0)

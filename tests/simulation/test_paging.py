@@ -262,7 +262,7 @@ async def test_a_survivor_reads_its_whole_log_and_recovers_the_cluster(autojump_
         await chat.cluster.stop(survivor)
         files = survivor.host.disk.mount()
         old = database_of(survivor)
-        new = recover(files, read_voter(files), SeededEntropy("recovery"))
+        new = recover(files, read_voter(files), SeededEntropy("recovery"), wall=1.8e9)
         assert f"aside-{new.generation}.{old}" in files.names()
         await chat.cluster.start(survivor)
         await chat.check_all_replicas()

@@ -622,9 +622,9 @@ async def test_programs_of_a_former_cluster_wait_for_an_operator(
         if how == "recover":
             found = read_voter(files)
             assert found is not None
-            recover(files, found, entropy)
+            recover(files, found, entropy, wall=1.8e9)
         else:
-            restore(files, me, backup, entropy)
+            restore(files, me, backup, entropy, wall=1.8e9)
         survivor.host.disk.unmount()
         await here.cluster.start(survivor)
         await here.cluster.until(lambda: here.cluster.leader(survivor))

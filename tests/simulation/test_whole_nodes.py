@@ -946,7 +946,7 @@ async def test_two_clusters_that_meet_both_report_it(autojump_clock: object) -> 
         )
         await cluster.crash(stray)
         backup = Backup(header, tuple(state.capture().slices()), "", 0)
-        restore(stray.host.disk.mount(), me, backup, SeededEntropy("another cluster"))
+        restore(stray.host.disk.mount(), me, backup, SeededEntropy("another cluster"), wall=1.8e9)
         stray.host.disk.unmount()
         await cluster.start(stray)
         await trio.sleep(30.0)
@@ -968,7 +968,9 @@ async def test_who_looks_for_members_in_another_cluster_is_notified_though_nobod
         await cluster.crash(stray)
         header = BackupFileHeader(1, "a" * 32, "lab", "n4", "1", 0.0, 0, 0, 0)
         backup = Backup(header, tuple(Registry().capture().slices()), "", 0)
-        restore(stray.host.disk.mount(), stray.me, backup, SeededEntropy("another cluster"))
+        restore(
+            stray.host.disk.mount(), stray.me, backup, SeededEntropy("another cluster"), wall=1.8e9
+        )
         stray.host.disk.unmount()
         await cluster.start(*others)
         await cluster.until(lambda: cluster.leader(*others))

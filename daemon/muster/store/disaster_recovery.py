@@ -14,7 +14,8 @@ while the old cluster still runs.
 
 **Why revisions jump.** The lost nodes may have acknowledged revisions that this state does not
 contain. If the new cluster gave the same revisions to other changes, a `cas` with a revision from
-the lost history would change the wrong value.
+the lost history would change the wrong value, and fencing tokens would fall. `store.revisions` has
+the rule.
 
 Rejected: writing a forced electorate into the old cluster's log (etcd's `--force-new-cluster`,
 Consul's `peers.json`). With the same cluster id, the old majority would still be one.
@@ -59,16 +60,12 @@ from muster_protocol.store.raft.survivors import Survey, sole_voter
 from muster_protocol.store.raft.translation import call_of
 from muster_protocol.store.raft.witness import load_promises
 from muster_protocol.store.registry import Registry
+from muster_protocol.store.revisions import first_revision
 from muster_protocol.store.slices import Captured
-from muster_protocol.store.versions import check_release
+from muster_protocol.store.versions import ReleaseTooOld, check_release
 from muster_protocol.types import ClusterId, NodeId
 
 PEERS_NAME: Final = "discovery.peers.rec"
-
-REVISIONS_SKIPPED: Final = 10**12
-"""Three years of ten thousand changes a second: the lost nodes cannot have been further ahead.
-Operators can still read the old revision in the new number. Revisions end at 2**62, after four
-million recoveries; JSON readers that use doubles are exact for the first nine thousand."""
 
 RESTORED_TERM: Final = 1
 RESTORED_INDEX: Final = 100
@@ -192,7 +189,7 @@ def state_of(
 # --- the new cluster ------------------------------------------------------------------------------
 
 
-def recover(files: Files, stored: StoredVoter, entropy: Entropy) -> Superblock:
+def recover(files: Files, stored: StoredVoter, entropy: Entropy, *, wall: float) -> Superblock:
     """Begin a new cluster with the `stored` state, and this node as its only voter. Blocks.
 
     Errors: StorageError. The superblock says then whether the old state or the new one is in force.
@@ -213,8 +210,10 @@ def recover(files: Files, stored: StoredVoter, entropy: Entropy) -> Superblock:
         previous = Entry(FIRST_ENTRY[0], previous.index + 1, term)
     voter = Voter(new.node, new.generation)
     electorate = sole_voter(journal.configuration, voter, previous.index + 1)
-    stored.registry.skip_revisions(REVISIONS_SKIPPED)
-    load = functools.partial(Registry.restore, stored.registry.capture().slices(), None)
+    state = stored.registry
+    first = first_revision(state.revision, written_wall=state.written_wall, wall=wall)
+    state.skip_revisions(first - state.revision)
+    load = functools.partial(Registry.restore, state.capture().slices(), None)
     return _begin(files, new, load, electorate, previous, term, old=ClusterId(old.cluster))[0]
 
 
@@ -224,6 +223,7 @@ def restore(
     backup: Backup,
     entropy: Entropy,
     *,
+    wall: float,
     cluster: str = "",
     mark: Put | None = None,
 ) -> tuple[Superblock, int]:
@@ -243,10 +243,13 @@ def restore(
                 raise LocalError(
                     "the store in this backup is full: restore it with muster store restore"
                 )
-        state.skip_revisions(REVISIONS_SKIPPED)
+        known = max(state.revision, former_revision)
+        first = first_revision(known, written_wall=backup.header.wall, wall=wall)
+        state.skip_revisions(first - state.revision)
         return state
 
     state_replacement.finish_replacement(files)
+    former_revision = _stored_revision(files)
     new = Superblock(
         SUPERBLOCK_FORMAT,
         me,
@@ -258,6 +261,15 @@ def restore(
     electorate = Configuration((Voter(me, new.generation),), RESTORED_INDEX + 1, size=size)
     previous = Entry(FIRST_ENTRY[0], RESTORED_INDEX, RESTORED_TERM)
     return _begin(files, new, load, electorate, previous, RESTORED_TERM, old=None)
+
+
+def _stored_revision(files: Files) -> int:
+    """The revision of the state that a restore replaces; 0 if there is none that can be read."""
+    try:
+        voter = read_voter(files)
+    except (StorageCorrupt, StorageError, ReleaseTooOld):  # each is a reason to restore
+        return 0
+    return voter.registry.revision if voter is not None else 0
 
 
 def _begin(

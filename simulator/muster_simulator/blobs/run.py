@@ -164,7 +164,8 @@ class BlobsRun:
         counters = state.revision, state.version, self._voters
         header = BackupFileHeader(1, old, "muster", first.name, "1", 0.0, *counters)
         backup = Backup(header, tuple(state.capture().slices()), "", 0)
-        new, _ = restore(first.host.disk.mount(), first.me, backup, SeededEntropy(old))
+        files = first.host.disk.mount()
+        new, _ = restore(files, first.me, backup, SeededEntropy(old), wall=0.0)
         for sim in others:
             rejoin(sim.host.disk.mount(), new.cluster_id, token=old[:16], old=old)
         for sim in self._cluster.nodes:

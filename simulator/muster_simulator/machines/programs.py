@@ -16,7 +16,6 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from muster.store.disaster_recovery import REVISIONS_SKIPPED
 from muster_protocol.effects import Effect
 from muster_protocol.programs import exchange
 from muster_protocol.programs.reasons import Plain
@@ -29,6 +28,7 @@ from muster_protocol.scheduler.stored import InstanceKey, StoredPrograms, Stored
 from muster_protocol.scheduler.trials import Trials
 from muster_protocol.store.commands import Command, Delete, Operation, Put, StoreResult
 from muster_protocol.store.registry import Registry
+from muster_protocol.store.revisions import REVISIONS_SKIPPED
 from muster_protocol.types import NodeId
 from muster_protocol.worker.machine import WorkerMachine
 from muster_simulator.checkers.digests import EqualOrders

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import time
 from pathlib import Path
 
 from muster.backups.commands import manifest as m
 from muster.base.files import Files, write_atomically
 from muster.base.identity import load_or_create
 from muster.base.world import SystemEntropy
+from muster.control.cli.context import Context
 from muster.shared import disk
+from muster.store.commands.recovery import warn_of_clock
 from muster.store.disaster_recovery import read_voter, restore
 from muster.store.disk.backups import Backup
 from muster_protocol.control.backups import RESTORED
@@ -39,7 +42,7 @@ def restored_cluster(files: Files, backup_id: str) -> str:
 
 
 def found_cluster(
-    files: Files, store: Backup, shared: Replica, *, backup_id: str, machine: str
+    files: Files, store: Backup, shared: Replica, context: Context, *, backup_id: str, machine: str
 ) -> str:
     """Bootstrap a new cluster, and return its id. The store comes last, because it marks the step
     as done. Errors: StorageError."""
@@ -50,5 +53,8 @@ def found_cluster(
         write_atomically(files, f"aside-{cluster[:16]}.{disk.NAME}", former)
     write_atomically(files, disk.NAME, disk.encode_replica(shared, cluster))
     mark = Put(RESTORED, backup_id.encode())
-    restore(files, identity.node_id, store, entropy, cluster=cluster, mark=mark)
+    wall = time.time()
+    me = identity.node_id
+    _, revision = restore(files, me, store, entropy, wall=wall, cluster=cluster, mark=mark)
+    warn_of_clock(revision, context, wall=wall)
     return cluster

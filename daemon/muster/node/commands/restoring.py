@@ -265,4 +265,6 @@ def _restore_state(
         question = f"This node leaves its cluster {former[:8]}, and sets its state aside. Go on?"
         if former and not args.yes and not context.is_confirmed(question):
             return ""
-        return found_cluster(files, store, shared, backup_id=manifest.store.sha256, machine=machine)
+        return found_cluster(
+            files, store, shared, context, backup_id=manifest.store.sha256, machine=machine
+        )

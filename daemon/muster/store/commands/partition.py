@@ -234,7 +234,7 @@ def _resolve(args: argparse.Namespace, context: Context) -> int:
         if wrong := _why_not_all_off(away, args.off, context):
             context.terminal.error(f"{wrong}; nothing changed")
             return Exit.FAILED
-        result = recovery.force_new_cluster(files, stored, ranking, mine)
+        result = recovery.force_new_cluster(files, stored, ranking, mine, context)
     context.show(result, recovery_views.recovered)
     return Exit.OK
 

@@ -12,6 +12,7 @@ import errno
 import importlib
 import os
 import re
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
@@ -246,7 +247,7 @@ def _recover(args: argparse.Namespace, others: list[Survey], context: Context) -
         if not args.yes and not _is_confirmed(mine, context):
             context.terminal.note("nothing changed")
             return Exit.FAILED
-        result = force_new_cluster(files, stored, ranking, mine)
+        result = force_new_cluster(files, stored, ranking, mine, context)
     context.show(result, views.recovered)
     return Exit.OK
 
@@ -259,13 +260,15 @@ def ranked(mine: Survey, others: list[Survey]) -> SurvivorRanking:
 
 
 def force_new_cluster(
-    files: DiskFiles, stored: StoredVoter, ranking: SurvivorRanking, mine: Survey
+    files: DiskFiles, stored: StoredVoter, ranking: SurvivorRanking, mine: Survey, context: Context
 ) -> RecoverResult:
     """Make this node the only voter of a new cluster. Errors: StorageError."""
     from muster.base.world import SystemEntropy
     from muster.store.disaster_recovery import recover
 
-    superblock = recover(files, stored, SystemEntropy())
+    wall = time.time()
+    superblock = recover(files, stored, SystemEntropy(), wall=wall)
+    warn_of_clock(stored.registry.revision, context, wall=wall)
     return RecoverResult(
         node=mine.node,
         cluster=superblock.cluster,
@@ -277,6 +280,14 @@ def force_new_cluster(
         may_lose_acknowledged=ranking.may_lose_acknowledged,
         fenced=[voter.node for voter in mine.voters if voter.node != mine.node],
     )
+
+
+def warn_of_clock(first_revision: int, context: Context, *, wall: float) -> None:
+    """Warn if the fencing tokens of a new cluster may be lower than those of an earlier one."""
+    from muster_protocol.store.revisions import clock_warning
+
+    if warning := clock_warning(first_revision, wall=wall):
+        context.terminal.note(f"warning: {warning}")
 
 
 def why_not(ranking: SurvivorRanking, mine: Survey, wanted: AsOf | None) -> tuple[str, str] | None:

@@ -7,6 +7,7 @@ state directory must not be in use by a daemon.
 from __future__ import annotations
 
 import datetime
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -38,9 +39,10 @@ muster store limit 4GiB                            # more space for the data of 
 
 RESTORE_HELP = """
 The node starts a new cluster, alone, with the data of the backup. The other nodes then join it with
-an empty state directory. Revisions continue a trillion higher. The previous contents of the state
-directory stay there as aside-*. The original cluster of the backup, if it still runs, is not
-affected. docs/operating/backup.md describes all steps.
+an empty state directory. Revisions and fencing tokens continue from the time in microseconds, so
+check this host's clock. The previous contents of the state directory stay there as aside-*. The
+original cluster of the backup, if it still runs, is not affected. docs/operating/backup.md
+describes all steps.
 """
 
 
@@ -267,7 +269,9 @@ def _restore_from(backup: Backup, args: argparse.Namespace, context: Context) ->
             _ask(directory, former, context)
         entropy = SystemEntropy()
         identity, _ = load_or_create(files, entropy, machine=machine)
-        new, revision = restore(files, identity.node_id, backup, entropy)
+        wall = time.time()
+        new, revision = restore(files, identity.node_id, backup, entropy, wall=wall)
+    recovery.warn_of_clock(revision, context, wall=wall)
     result = RestoreResult(
         directory=str(directory),
         node=new.node,

@@ -13,7 +13,6 @@ import pytest
 from muster.base.files import Files, write_atomically
 from muster.base.world import SeededEntropy, SystemEntropy
 from muster.store.disaster_recovery import (
-    REVISIONS_SKIPPED,
     StoredVoter,
     read_voter,
     recover,
@@ -53,6 +52,9 @@ from muster_simulator.machines.disk import SimDisk, SimFiles
 from testkit.crash_states import Directory, Recorder, content_of, crash_states, disk_with
 
 ME, OTHER, THIRD = "a" * 32, "d" * 32, "f" * 32
+WALL = 1.8e9
+FIRST = 1_800_000_000_000_000
+"""The first revision of a cluster that begins at `WALL`."""
 OLD, NEW = ClusterId("b" * 32), ClusterId("9" * 32)
 BLOCK = Superblock(2, ME, OLD, "c" * 16, b"k" * 16)
 VOTERS = (Voter(ME, "c" * 16), Voter(OTHER, "e" * 16), Voter(THIRD, "0" * 16))
@@ -102,7 +104,7 @@ def found_on(files: Files) -> StoredVoter:
 
 
 def recovered(files: Files) -> Superblock:
-    return recover(files, found_on(files), SeededEntropy("recovering"))
+    return recover(files, found_on(files), SeededEntropy("recovering"), wall=WALL)
 
 
 @pytest.mark.parametrize("snapshot_at", [0, 3, 7, 13])
@@ -140,7 +142,7 @@ def test_the_recovered_node_is_the_only_voter_and_has_the_whole_state(snapshot_a
         assert isinstance(result, Done)
         assert result.entry is not None
         assert result.entry.value == b"value %d" % index
-    assert found.registry.revision == 12 + REVISIONS_SKIPPED
+    assert found.registry.revision == FIRST
     assert read_ancestors(files) == (OLD,)
 
 
@@ -164,7 +166,7 @@ def test_a_request_that_was_carried_out_before_is_not_carried_out_again() -> Non
     result = registry.apply(again)
     assert isinstance(result, Done)
     assert result.repeated
-    assert registry.revision == 12 + REVISIONS_SKIPPED
+    assert registry.revision == FIRST
 
 
 def test_an_expected_revision_of_the_lost_history_hits_nothing() -> None:
@@ -174,7 +176,7 @@ def test_an_expected_revision_of_the_lost_history_hits_nothing() -> None:
     recovered(files)
     registry = found_on(files).registry
     fresh = registry.apply(Command("5" * 32, 1, 0, 0.0, Put("key5", b"new")))
-    assert fresh.revision == 13 + REVISIONS_SKIPPED
+    assert fresh.revision == FIRST + 1
     lost = registry.apply(Command("6" * 32, 1, 0, 0.0, Put("key5", b"x", expected=13)))
     assert type(lost).__name__ == "Conflict"
 
@@ -248,7 +250,7 @@ def test_the_new_state_goes_on_in_segments_of_its_own_and_starts_again() -> None
         journal.close()
     live = [name for name in files.names() if name.startswith("journal-")]
     assert live == ["journal-00000002.img", "journal-00000003.seg"]
-    assert found_on(files).registry.revision == 15 + REVISIONS_SKIPPED
+    assert found_on(files).registry.revision == FIRST + 3
 
 
 @pytest.mark.parametrize("data", [b"", b"x", b"\xa6" * 40])
@@ -306,10 +308,10 @@ def test_a_second_recovery_remembers_both_clusters() -> None:
     files = disk_with({}).mount()
     a_voter(files)
     first = recovered(files)
-    second = recover(files, found_on(files), SeededEntropy("once more"))
+    second = recover(files, found_on(files), SeededEntropy("once more"), wall=WALL)
     assert read_ancestors(files) == (OLD, first.cluster)
     assert found_on(files).journal.configuration.voters == (Voter(ME, second.generation),)
-    assert found_on(files).registry.revision == 12 + 2 * REVISIONS_SKIPPED
+    assert found_on(files).registry.revision > FIRST
 
 
 def test_the_founding_record_is_the_one_of_the_consistency_component() -> None:
@@ -359,7 +361,7 @@ def test_every_crash_of_a_recovery_leaves_the_old_state_or_the_new_one(snapshot_
     recorder = Recorder(files)
     block = recovered(cast("SimFiles", recorder))
     old = (OLD, 13, 12, VOTERS, 12)
-    new = (block.cluster, 14, 12 + REVISIONS_SKIPPED, (Voter(ME, block.generation),), 12)
+    new = (block.cluster, 14, FIRST, (Voter(ME, block.generation),), 12)
     seen = []
     for done, state in crash_states(initial, recorder.operations):
         found = what_a_start_finds(state)
@@ -469,7 +471,7 @@ def test_what_follows_an_interrupted_recovery_puts_its_state_aside_and_deletes_n
         if next_life == "rejoin":
             rejoin(left, NEW, token="8" * 16, old=ClusterId(block.cluster))
         else:
-            restore(left, NodeId(ME), backup, SeededEntropy("restoring"))
+            restore(left, NodeId(ME), backup, SeededEntropy("restoring"), wall=WALL)
         kept = [data for name, data in content_of(left).items() if name.startswith("aside-")]
         missing = [name for name, data in live.items() if data not in kept]
         assert missing == [], f"after {done} operations"
@@ -480,6 +482,37 @@ def a_backup(files: SimFiles) -> Backup:
     registry = found_on(files).registry
     header = BackupFileHeader(1, OLD, "lab", "web1", "1.0", 0.0, registry.revision, 1, 3)
     return Backup(header, tuple(registry.capture().slices()), "", 0)
+
+
+def test_revisions_rise_when_a_backup_is_restored_twice_on_empty_hosts() -> None:
+    files = disk_with({}).mount()
+    a_voter(files)
+    first, second = (
+        restore(disk_with({}).mount(), NodeId(ME), a_backup(files), SystemEntropy(), wall=wall)[1]
+        for wall in (WALL, WALL + 1)
+    )
+    assert second > first + 100_000, "more changes than a cluster makes in a second"
+
+
+def test_revisions_rise_when_two_copies_of_a_survivor_are_recovered() -> None:
+    revisions = []
+    for wall in (WALL, WALL + 1):
+        files = disk_with({}).mount()
+        a_voter(files)
+        recover(files, found_on(files), SystemEntropy(), wall=wall)
+        revisions.append(found_on(files).registry.revision)
+    assert revisions[1] > revisions[0] + 100_000
+
+
+def test_a_restore_continues_above_the_former_state_although_the_clock_went_back() -> None:
+    files = disk_with({}).mount()
+    a_voter(files)
+    backup = a_backup(files)
+    first, second, third = (
+        restore(files, NodeId(ME), backup, SystemEntropy(), wall=wall)[1]
+        for wall in (WALL, WALL - 3e7, WALL + 1)
+    )
+    assert first + 10**9 < second < third - 10**9
 
 
 @pytest.mark.parametrize("data", [b"", b"ABCDE\n", b"\xff" * 32, b"a" * 31])
@@ -517,17 +550,17 @@ def test_a_restore_without_space_leaves_what_was_there(action: str, name: str | 
     files = disk.mount()
     disk.fail(action, errno.ENOSPC, name=name)
     with pytest.raises(StorageError):
-        restore(files, NodeId(ME), an_empty_backup(), SystemEntropy())
+        restore(files, NodeId(ME), an_empty_backup(), SystemEntropy(), wall=WALL)
     assert read_superblock(files) is None
     left = [each for each in files.names() if not each.endswith(".tmp")]
     assert left == [WITNESS_NAME]
-    restore(files, NodeId(ME), an_empty_backup(), SystemEntropy())
+    restore(files, NodeId(ME), an_empty_backup(), SystemEntropy(), wall=WALL)
     assert not [each for each in files.names() if ".life-" in each or each.endswith(".tmp")]
 
 
 def test_what_was_promised_as_a_witness_is_put_aside_with_the_new_state() -> None:
     files = a_witness().mount()
-    new, _ = restore(files, NodeId(ME), an_empty_backup(), SystemEntropy())
+    new, _ = restore(files, NodeId(ME), an_empty_backup(), SystemEntropy(), wall=WALL)
     assert read_superblock(files) == new
     assert WITNESS_NAME not in files.names()
     assert [each for each in files.names() if each.endswith(WITNESS_NAME)], "put aside, not removed"
