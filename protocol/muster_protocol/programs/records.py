@@ -544,7 +544,7 @@ class Program(Record, frozen=True, kw_only=True):
     cron: str = ""
     """When to start it. Its task then has `once`."""
     zone: str = ""
-    """The time zone of `cron`, such as Europe/Berlin."""
+    """The time zone of `cron`, such as Europe/Berlin. Without one, the schedule is in UTC."""
     retry: bool = False
     """Repeat a run that was interrupted, because its host died or had to stop it."""
     declared_wall: float = 0.0

@@ -13,7 +13,8 @@ import shutil
 from typing import TYPE_CHECKING, Any, Final
 
 from muster.scheduler.commands import shell_lines
-from muster.scheduler.commands.declaring import declared, from_table, host_zone
+from muster.scheduler.commands.declaring import declared, from_table
+from muster.scheduler.commands.local_zone import host_zone
 from muster_protocol.errors import UsageError
 from muster_protocol.programs import crontab
 from muster_protocol.programs.declare import LEAVES_CONTAINER, completed
@@ -40,12 +41,13 @@ WITH_INPUT: Final = ("/bin/sh", "-c", 'printf %s "$0" | "$@"')
 class JobsFile:
     """The file for `muster apply`."""
 
-    def __init__(self, context: Context, owner: str, *, is_guess: bool) -> None:
-        """`is_guess`: nobody has said that the crontab is that of `owner`."""
+    def __init__(self, context: Context, owner: str, *, is_guess: bool, zone: str = "") -> None:
+        """`is_guess`: nobody has said that the crontab is that of `owner`. `zone`: that of its
+        times, if it is not this host's."""
         self._context = context
         self._owner = owner
         self._is_guess = is_guess
-        self._zone = host_zone()
+        self._zone = zone
         self._lines = [HEAD]
         self._numbers = collections.Counter[str]()
         self.names: set[str] = set()
@@ -77,6 +79,8 @@ class JobsFile:
             raise UsageError(f"{job.command.split()[0]} is a user, and no program: add --system")
         if shell_lines.has_container(job.command):
             raise UsageError(LEAVES_CONTAINER)
+        if not (self._zone or job.when == "@reboot" or job.environment.get("CRON_TZ")):
+            self._zone = host_zone()  # the TZ of this shell is not that of cron
         table = _table(job, job.user or self._owner, self._zone)
         program = declared("job", from_table(table), self._context)["program"]
         completed(program, name="job", files=(), size=0)

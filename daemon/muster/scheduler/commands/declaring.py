@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     from muster.control.cli.context import Context
     from muster.scheduler.commands.uploads import Uploads
 
-__all__ = ["add_options", "declared", "from_table", "host_zone", "warn_of_zone"]
+__all__ = ["add_options", "declared", "from_table", "warn_of_zone"]
 
 SECRET_BYTES_MAX: Final = 64 * 1024
 """The largest secret file. A whole declaration may not be larger, either."""
@@ -55,8 +55,6 @@ SECRET_BYTES_MAX: Final = 64 * 1024
 STOP_TIMEOUT_S: Final = 5.0
 UNIT_STOP_TIMEOUT_S: Final = 90.0
 """systemd's own default. A database may write for a while before it ends."""
-
-ZONES: Final = "/usr/share/zoneinfo/"
 
 GROUP_NETWORK: Final = "private"
 
@@ -88,7 +86,7 @@ def declared(
         args,
         "program",
         everywhere=args.everywhere or bool(args.pool and not args.replicas),
-        zone=args.zone or (host_zone(context.environ.get("TZ", "")) if args.cron else ""),
+        zone=args.zone or (_own_zone(context) if args.cron else ""),
         ports=_named_ports([args, *members], task),
         routes=_routes(args, task),
         redirects=redirects([each for table in (args, *members) for each in table.redirect]),
@@ -212,7 +210,7 @@ def _schedule(member: argparse.Namespace, context: Context) -> MemberSchedule | 
         raise UsageError("with `cron`, it serves nobody: leave out `port`")
     fields = fields_of(member, "program")
     schedule = MemberSchedule(**{each.field: fields[each.field] for each in options})
-    return replace(schedule, zone=member.zone or host_zone(context.environ.get("TZ", "")))
+    return replace(schedule, zone=member.zone or _own_zone(context))
 
 
 def _named_ports(tables: list[argparse.Namespace], task: Task) -> dict[str, int]:
@@ -344,19 +342,12 @@ def warn_of_zone(name: str, args: argparse.Namespace, context: Context) -> None:
     """A laptop and a CI job would give one schedule different time zones."""
     tables = (args, *getattr(args, "members", ()))
     if any(each.cron and not each.zone for each in tables) and context.address:
-        zone = f"this machine's time zone, {host_zone(context.environ.get('TZ', ''))}"
+        zone = f"this machine's time zone, {_own_zone(context)}"
         context.terminal.note(f"the schedule of {name} uses {zone}: `zone` names another")
 
 
-def host_zone(variable: str = "") -> str:
-    """The name of this host's time zone. `variable`: the value of TZ."""
-    if variable:
-        return variable.removeprefix(":")
-    _, separator, zone = os.path.realpath("/etc/localtime").partition(ZONES)
-    if separator:
-        return zone
-    try:
-        with open("/etc/timezone", encoding="utf-8") as file:
-            return file.read().strip()
-    except OSError:
-        return "UTC"
+def _own_zone(context: Context) -> str:
+    """Errors: UsageError if this machine's time zone has no name."""
+    from muster.scheduler.commands.local_zone import host_zone
+
+    return host_zone(context.environ.get("TZ"))

@@ -29,6 +29,9 @@ def arguments(parser: Parser) -> None:
     form.add_argument(
         "--system", action="store_true", help="each line names a user, as in all files below /etc"
     )
+    parser.add_argument(
+        "--zone", metavar="Z", default="", help="time zone of its times (default: this machine's)"
+    )
 
 
 def run(args: argparse.Namespace, context: Context) -> int:
@@ -41,7 +44,7 @@ def run(args: argparse.Namespace, context: Context) -> int:
     except NotUtf8 as error:
         raise UsageError(f"{args.file}:{error.line}: {error}") from error
     owner = "" if args.system else args.user or _owner(args.file)
-    file = JobsFile(context, owner, is_guess=bool(owner) and not args.user)
+    file = JobsFile(context, owner, is_guess=bool(owner) and not args.user, zone=args.zone)
     for line in crontab.parse(text, has_users=not owner):
         file.add(line)
     context.terminal.write_bytes(file.text().encode())

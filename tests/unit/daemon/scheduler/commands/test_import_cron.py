@@ -10,8 +10,8 @@ import pytest
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
-from muster.scheduler.commands.declaring import host_zone
 from muster.scheduler.commands.import_cron import _owner
+from muster.scheduler.commands.local_zone import host_zone
 from muster_protocol.programs.declare import NICKNAMES
 from muster_protocol.programs.schedule import next_run
 from testkit.commandline import Outcome, muster
@@ -44,6 +44,13 @@ def test_a_crontab_becomes_what_its_transcript_shows(file: Path) -> None:
     outcome = imported(crontab, *command.split()[5:-1])
     shown = outcome.out.replace(f'zone = "{host_zone()}"', 'zone = "Europe/Berlin"')
     assert shown + outcome.stderr == result
+
+
+def test_the_zone_of_a_crontab_can_be_named() -> None:
+    crontab = "0 3 * * * dump\nCRON_TZ=Asia/Tokyo\n0 4 * * * tidy\n"
+    tables = tomllib.loads(imported(crontab, "--user", "deploy", "--zone", "America/Lima").out)
+    assert [table["zone"] for table in tables.values()] == ["America/Lima", "Asia/Tokyo"]
+    assert imported(crontab, "--user", "deploy", "--zone", "Lima").code == 1
 
 
 JOBS = st.builds(

@@ -13,7 +13,7 @@ import pytest
 from msgspec.structs import replace
 
 from muster.client.errors import Unreachable
-from muster.scheduler.commands import declaring, option_values
+from muster.scheduler.commands import option_values
 from muster_protocol.control.programs import (
     ChoiceRow,
     ExplainResult,
@@ -470,15 +470,11 @@ def test_a_schedule_is_shown_with_its_next_run_and_the_hosts(at: Muster) -> None
     assert (started.code, started.out) == (1, "")
 
 
-def test_a_schedule_has_the_zone_of_its_user(
-    at: Muster, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_schedule_has_the_zone_of_its_user(at: Muster, daemon: FakeDaemon) -> None:
     at("run", "--name", "a", "--cron", "@daily", "--", "serve")
     at("run", "--name", "b", "--cron", "@daily", "--zone", "Asia/Tokyo", "--", "serve")
     zones = [params.program.zone for params in daemon.params("programs.put")]
     assert zones == ["Europe/Berlin", "Asia/Tokyo"]
-    monkeypatch.setattr("os.path.realpath", lambda _: "/usr/share/zoneinfo/America/Lima")
-    assert declaring.host_zone() == "America/Lima"
 
 
 # --- what runs ------------------------------------------------------------------------------------
