@@ -6,6 +6,7 @@ import base64
 import socketserver
 import threading
 import time
+from collections.abc import Callable
 from email import message_from_bytes, policy
 from email.message import EmailMessage
 
@@ -31,8 +32,9 @@ class _Session(socketserver.StreamRequestHandler):
                 self._say("354 go on")
                 if server.hangs_up:
                     return
-                server.mails.append(self._mail())
-                self._say("250 taken")
+                is_taken = server.takes((mail := self._mail()).as_string())
+                server.mails += [mail] * is_taken
+                self._say("250 taken" if is_taken else "554 5.7.1 this looks like spam")
             elif word == "STARTTLS":
                 self._say("220 go on")
                 self._begin_tls()
@@ -92,6 +94,7 @@ class SmtpStub(socketserver.ThreadingTCPServer):
         self.authority = authority
         self.drips = drips
         self.hangs_up = hangs_up
+        self.takes: Callable[[str], bool] = lambda _text: True
         self.greetings: list[str] = []
         self.mails: list[EmailMessage] = []
         self.is_closing = False

@@ -18,6 +18,7 @@ from collections.abc import Mapping, Sequence
 from typing import Final, Literal
 
 import msgspec
+from msgspec.structs import replace
 
 from muster_protocol.base.wire.framing import Decoder
 from muster_protocol.types import Severity
@@ -139,6 +140,11 @@ def silence_of(problem: Problem, silences: Mapping[str, Silence], *, wall: float
 
 TEXT_BYTES_MAX: Final = 3_800
 """ntfy turns a message of more than 4,096 bytes into an attachment, which nobody reads."""
+BRIEF_BYTES_MAX: Final = 1_600
+NAMES_BYTES_MAX: Final = 300
+"""Chat services take 2,000 characters, and some push services 500."""
+
+SHORTENED: Final = "(the full alert was refused: see muster alerts, and muster events)"
 
 _ORDER: Final[tuple[NoticeKind, ...]] = ("began", "worse", "flaps", "happened", "lasts", "over")
 """The order in a message. What a dead host causes comes after the host."""
@@ -164,6 +170,7 @@ class Message(msgspec.Struct, frozen=True):
     text: str
     news: tuple[Notice, ...] = ()
     event: Mapping[str, object] = {}
+    label: str = ""
 
     @property
     def note(self) -> str:
@@ -171,7 +178,7 @@ class Message(msgspec.Struct, frozen=True):
         return "\n".join([self.title, *self.text.splitlines()[1:]])
 
 
-def compose(label: str, news: Sequence[Notice]) -> Message:
+def compose(label: str, news: Sequence[Notice], *, bytes_max: int = TEXT_BYTES_MAX) -> Message:
     """Make one message of all news: first hosts that have failed, because other problems may follow
     from that, then the worst. `label`: the cluster's."""
 
@@ -185,7 +192,7 @@ def compose(label: str, news: Sequence[Notice]) -> Message:
 
     ordered = sorted(news, key=rank)
     lines = []
-    bytes_left = TEXT_BYTES_MAX
+    bytes_left = bytes_max
     for index, item in enumerate(ordered):
         line = _sentence(item)
         if item.problem.next and item.kind != "over":
@@ -197,7 +204,29 @@ def compose(label: str, news: Sequence[Notice]) -> Message:
             break
         lines.append(line)
     more = f" (and {len(ordered) - 1} more)" if len(ordered) > 1 else ""
-    return Message(f"{label}: {_sentence(ordered[0])}{more}", "\n".join(lines), tuple(ordered))
+    title = f"{label}: {_sentence(ordered[0])}{more}"
+    return Message(title, "\n".join(lines), tuple(ordered), label=label)
+
+
+def shortened(message: Message) -> list[Message]:
+    """Ever plainer forms, for a receiver that refuses a message: without the programs' output, with
+    only the names of the problems, and with only their number. Each has the news that it shows."""
+    if not message.news:
+        return []
+    brief = [replace(item, end=()) for item in message.news]
+    named = [replace(item, problem=_only_named(item.problem)) for item in brief]
+    forms = []
+    for news, bytes_max in ((brief, BRIEF_BYTES_MAX), (named, NAMES_BYTES_MAX)):
+        form = compose(message.label, news, bytes_max=bytes_max)
+        shown = tuple(item for item in form.news if _sentence(item) in form.text)
+        forms.append(replace(form, text=f"{form.text}\n{SHORTENED}", news=shown))
+    text = f"news about {len(brief)} of its problems {SHORTENED}"
+    return [*forms, Message(f"{message.label}: {text}", text)]
+
+
+def _only_named(problem: Problem) -> Problem:
+    what = "a host does not answer" if problem.key == "member" else f"problem {problem.key[:80]}"
+    return replace(problem, text=f"{what} ({problem.node})" if problem.node else what, next="")
 
 
 GOOD_NEWS: Final[Mapping[str, str]] = {

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final, Protocol
 
 from msgspec.structs import replace
 
 from muster.health.alerts.command import AlertCommand
+from muster.health.alerts.declined import Declined
 from muster.health.alerts.email import AllRefused, Email, PartlyRefused
 from muster.health.alerts.webhook import HttpAddress, Webhook
 from muster_protocol.errors import LocalError
 from muster_protocol.health.alert_policy import COMMAND, EMAIL, Sent
+from muster_protocol.health.problems import shortened
 
 if TYPE_CHECKING:
     from muster.base.config.schema import AlertsSection
@@ -72,7 +75,7 @@ def receivers_channel(
 async def deliver(
     name: str, channel: Channel, message: Message, *, clock: Clock, timeout_s: float | None = None
 ) -> Sent:
-    """Send a message once, and return the result. `timeout_s`: the timeout; None for the channel's
+    """Send a message, and return the result. `timeout_s`: the timeout; None for the channel's
     own."""
     timeout_s = channel.timeout_s if timeout_s is None else timeout_s
     reason = f"it took longer than {timeout_s:.0f} s"
@@ -81,7 +84,7 @@ async def deliver(
         fix_receivers = "declare the program anew, with the right --email-to: muster run --replace"
     with clock.move_on_after(timeout_s):
         try:
-            refused, later = await channel.send(message) or ("", ())
+            refused, later = await _send_or_shorten(channel, message) or ("", ())
             hint = LATER if later else fix_receivers
             return Sent(name, "", hint if refused else "", refused, tuple(later))
         except AllRefused as error:
@@ -89,6 +92,15 @@ async def deliver(
         except (OSError, LocalError) as error:
             reason = " ".join(str(error).split())
     return Sent(name, reason, hint_of(name, reason))
+
+
+async def _send_or_shorten(channel: Channel, message: Message) -> PartlyRefused | None:
+    """A message that is refused would be refused again, and hold up all later news."""
+    *longer, shortest = message, *shortened(message)
+    for attempt in longer:
+        with contextlib.suppress(Declined):
+            return await channel.send(attempt)
+    return await channel.send(shortest)
 
 
 def hint_of(name: str, reason: str) -> str:

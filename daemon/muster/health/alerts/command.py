@@ -15,6 +15,7 @@ import trio
 
 from muster.base.operator_commands import run_command
 from muster.control.cli.render import clean
+from muster.health.alerts.declined import Declined
 from muster.health.alerts.webhook import as_map
 from muster_protocol.health.event_rules import of_signal
 
@@ -74,7 +75,7 @@ class AlertCommand:
                     raise OSError(f"it cannot be run: {error.strerror or error}") from error
                 stderr = f": {ended.errors}" if ended.errors else ""
                 if ended.code:
-                    raise OSError(f"it ended with exit code {ended.code}{stderr}")
+                    raise Declined(f"it ended with exit code {ended.code}{stderr}")
                 return
         raise OSError(f"it took longer than {COMMAND_TIMEOUT_S:.0f} s")
 

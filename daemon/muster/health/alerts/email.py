@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, Final
 import trio
 
 from muster.base.net.http_client import REASON_CHARACTERS_MAX, trusted
+from muster.health.alerts.declined import Declined
 from muster_protocol.base.addresses import HostName, parse_endpoint
 from muster_protocol.errors import LocalError
 from muster_protocol.text import NotUtf8, decode_text
@@ -78,7 +79,8 @@ class Email:
         if isinstance(failed, smtplib.SMTPRecipientsRefused):
             refused = failed.recipients
         elif failed is not None:
-            raise OSError(f"{self._settings.smtp}: {_reason(failed)}") from failed
+            kind = Declined if _is_about_content(failed) else OSError
+            raise kind(f"{self._settings.smtp}: {_reason(failed)}") from failed
         if not refused:
             return None
         text = f"{self._settings.smtp} refuses {', '.join(refused)}: "
@@ -87,6 +89,13 @@ class Email:
         if failed is not None:
             raise OSError(text) if later else AllRefused(text)
         return text, later
+
+
+def _is_about_content(error: Exception) -> bool:
+    """Whether the server refuses the text, or its announced size (RFC 1870)."""
+    if isinstance(error, smtplib.SMTPSenderRefused):
+        return error.smtp_code == 552
+    return isinstance(error, smtplib.SMTPDataError) and error.smtp_code >= 500
 
 
 async def _end_when_cancelled(session: _Session) -> None:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from muster.base.net.http_client import HttpClient
+from muster.health.alerts.declined import Declined
 from muster_protocol.base.addresses import parse_url
 from muster_protocol.errors import UsageError
 from muster_protocol.text import decode_text
@@ -18,6 +19,9 @@ if TYPE_CHECKING:
     from muster_protocol.health.problems import Message
 
 SCHEMA: Final = "muster.alarms/1"
+
+DECLINING: Final = (400, 403, 406, 413, 414, 418, 422, 431, 451, 500)
+"""The statuses with which chat services and firewalls refuse a text."""
 
 
 class HttpAddress:
@@ -48,8 +52,15 @@ class HttpAddress:
             self._client = HttpClient(
                 server, offload=self._offload, token_file=self._token_file, ca_file=self._ca_file
             )
-        async with self._client.request(method, target, body, kind=kind) as response:
-            return await response.read()
+        status = 0
+        try:
+            async with self._client.request(method, target, body, kind=kind) as response:
+                status = response.status
+                return await response.read()
+        except OSError as error:
+            if status in DECLINING:
+                raise Declined(str(error)) from error
+            raise
 
 
 class Webhook:
