@@ -77,6 +77,7 @@ def completed(program: Program, *, name: str, files: tuple[str, ...], size: int)
         in_place_since=0,
         member_restarts={},
         secret_origins={},
+        name_rank=0,
         everywhere=program.everywhere or program.at_boot,
         task=replace(
             task,

@@ -360,7 +360,7 @@ ROWS: Final = (
     *(Option("", f"program.{field}") for field in ("declared_wall", "asked_wall")),
     Option("", "program.alike_since", needs=f.SCHEDULING),
     *(Option("", f"program.{field}") for field in ("in_place_since", "member_restarts")),
-    Option("", "program.secret_origins"),
+    *(Option("", f"program.{field}") for field in ("secret_origins", "name_rank")),
     Option("", "task.not_as_root", needs=f.ACCESS),
     Option("", "container.routed"),
     Option("", "task.blobs", needs=f.BLOBS),

@@ -605,6 +605,8 @@ class Program(Record, frozen=True, kw_only=True):
     """For each secret of a group that is older than `secrets_id`: the id that it came with."""
     quota_bytes: UInt = 0
     """The states and entries of its agents may take so much of the store. 0: there is no quota."""
+    name_rank: UInt = 0
+    """Of the programs that would have the same DNS name, the one with the lowest rank gets it."""
 
     def secret_origin(self, file: str) -> str:
         """An id that changes with the content of this secret."""

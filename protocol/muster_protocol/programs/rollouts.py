@@ -234,6 +234,7 @@ def returned(program: Program, good: Program, *, wall: float) -> Program:
     """The record with which a program returns to its good version. An operator's choice of a
     replica belongs to the volume, and not to a version."""
     good = with_lists_of(program, with_storage_of(program, good))
+    good = replace(good, name_rank=program.name_rank)
     rules = good.data
     if rules is not None and program.data is not None:
         rules = replace(rules, use=program.data.use, use_wall=program.data.use_wall)

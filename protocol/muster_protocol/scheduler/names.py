@@ -6,8 +6,9 @@
 
 **From a program's name to a host name.** Letters become lower case, and each run of other
 characters than letters and digits becomes one hyphen. None is left at the end. If two programs get
-the same host name, it belongs to the one that is called exactly so, otherwise to neither: clients
-must not reach another program after somebody has added one.
+the same host name, the earlier one keeps it (`Program.name_rank`): clients must not reach another
+program after somebody has added one. If their order is unknown, it belongs to the one that is
+called exactly so, otherwise to neither.
 
 **Without a leader.** Each node asks the leader. Its last answer counts while the node's worker
 holds its lease (`list_holders`), and otherwise for `EXPIRY_TIMEOUT_S`, so that it outlasts an
@@ -74,10 +75,13 @@ def named_programs(
         is_presumed = is_unreported and instance.epoch not in doubtful
         if instance.epoch and (is_presumed or condition.is_up):
             nodes[instance.name][NodeId(instance.allocation.node)] = None
-    label_counts = collections.Counter(map(label, programs))
+    namesakes: dict[str, dict[str, Program]] = collections.defaultdict(dict)
+    for name, program in programs.items():
+        namesakes[label(name)][name] = program
+    owners = {owner_of(each): host_name for host_name, each in namesakes.items()}
     return {
         name: NamedProgram(
-            host_name=label(name) if name == label(name) or label_counts[label(name)] == 1 else "",
+            host_name=owners.get(name, ""),
             address=program.task.address.partition("/")[0],
             ports=program.ports,
             nodes=tuple(nodes[name]),
@@ -85,6 +89,13 @@ def named_programs(
         )
         for name, program in sorted(programs.items())
     }
+
+
+def owner_of(namesakes: Mapping[str, Program]) -> str:
+    """Which of these programs gets the label that they share; "" if none does."""
+    lowest = min(program.name_rank for program in namesakes.values())
+    first = [name for name, program in namesakes.items() if program.name_rank == lowest]
+    return next((name for name in first if len(first) == 1 or name == label(name)), "")
 
 
 def _newest_epochs(instances: Sequence[InstanceView], names: Collection[str]) -> list[int]:

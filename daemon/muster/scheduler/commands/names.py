@@ -30,7 +30,7 @@ def _view(result: NamesResult) -> list[Block]:
     rows = [
         [
             row.name,
-            row.host_name or "none: others would have the same",
+            row.host_name or "none: it collides with another name",
             ", ".join(row.addresses) or "-",
             ", ".join(f"{name}={port}" for name, port in row.ports.items()) or "-",
         ]

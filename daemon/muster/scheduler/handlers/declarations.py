@@ -16,6 +16,7 @@ from muster.scheduler.handlers import images
 from muster.scheduler.handlers.deploy_rights import check_code, check_fallbacks, permitted
 from muster.scheduler.handlers.given_secrets import with_given_secrets
 from muster.scheduler.handlers.leader import LeaderHandlers
+from muster.scheduler.handlers.name_claims import name_note, with_name_rank
 from muster.scheduler.handlers.removed_volumes import check_removed, check_removed_image
 from muster.scheduler.handlers.route_claims import claimed
 from muster.scheduler.handlers.versions import Versions
@@ -109,6 +110,7 @@ class DeclarationHandlers(LeaderHandlers):
             )
             await self._check_others(records, name, resolved, takes_address=params.takes_address)
             resolved = await claimed(records, versions, name, resolved, takes=params.takes_routes)
+            resolved = await with_name_rank(self._node, name, resolved, before)
             await check_removed_image(records, resolved, before)
             if before is not None and not params.replace:
                 raise Refused("conflict", f"there is a program {name!r} already")
@@ -143,7 +145,8 @@ class DeclarationHandlers(LeaderHandlers):
             result = replace(result, before=before, after=after)
         note = note or size_note(before, after)
         note = note or _why_unprotected(versions, after) or await self._note(params, after)
-        note = "; ".join(filter(None, (note, _why_unchecked(name, after))))
+        notes = note, _why_unchecked(name, after), await name_note(records, name, after)
+        note = "; ".join(filter(None, notes))
         return replace(result, number=after.number, note=note)
 
     async def _with_kept_secrets(
@@ -351,6 +354,7 @@ class DeclarationHandlers(LeaderHandlers):
             raise UsageError(f"the code does not match the declaration of {params.name}")
         await self._check_others(records, params.name, saved)
         saved = await claimed(records, versions, params.name, saved)
+        saved = await with_name_rank(self._node, params.name, saved, versions.program)
         await versions.require_blobs(saved)
         await self._prepare_store(records)
         for digest, content in code.items():
@@ -437,6 +441,7 @@ class DeclarationHandlers(LeaderHandlers):
                 fronts.check_no_conversion(program, target)
             await self._check_others(records, name, target)
             target = await claimed(records, versions, name, target)
+            target = await with_name_rank(self._node, name, target, program)
             has_new_files = target.secrets_id != program.secrets_id
             is_job = target.task.once and not target.has_schedule
             after = self._changed(versions, program, target, has_new_files, restart=is_job)
