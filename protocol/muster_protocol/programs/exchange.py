@@ -119,6 +119,8 @@ class MemberState(msgspec.Struct, frozen=True, array_like=True):
     """The version of the group with which it has started."""
     memory_bytes: int | None = None
     cores: float | None = None
+    is_migration: bool = False
+    """False from a worker before `features.AWAITED_MIGRATIONS`."""
 
 
 class MemberRun(msgspec.Struct, frozen=True, array_like=True):

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Collection, Iterator, Mapping
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
@@ -21,6 +22,10 @@ from muster_protocol.programs.exchange import GroupDigests, InstanceState
 from muster_protocol.programs.member_jobs import started_names
 from muster_protocol.programs.records import Container, Program, Task
 from muster_protocol.programs.rules.paths import VOLUME_NAME
+
+MIGRATION_WAIT_S_MAX: Final = 3_600.0
+"""How long a running migration holds up a change of its group. As with a member's scheduled run,
+one that hung at night must not block the morning's release."""
 
 
 def digests_of(program: Program) -> GroupDigests:

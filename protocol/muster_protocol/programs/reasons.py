@@ -68,6 +68,7 @@ class Code(enum.StrEnum):
     RUNS_SKIPPED = "runs-skipped"
     NEXT_RUN_WAITS = "next-run-waits"
     AWAITS_RUN = "awaits-run"
+    AWAITS_MIGRATION = "awaits-migration"
     AWAITS_HEALTH = "awaits-health"
     UNHEALTHY = "unhealthy"
     MEMBER_RESTARTS = "member-restarts"

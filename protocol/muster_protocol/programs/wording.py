@@ -58,6 +58,10 @@ SENTENCES: Final = {
     Code.AWAITS_RUN: (
         "it waits for a run; to end that: muster stop {detail} && muster start {detail}"
     ),
+    Code.AWAITS_MIGRATION: (
+        "it waits for its running migration {member}; to interrupt that: muster stop {detail} && "
+        "muster start {detail}"
+    ),
     Code.MEMBER_DOWN: "{members}",
     Code.LOST_CHANGE: "{warning}",
     Code.BLOCKED: "it does not answer: its {what} has run for {seconds} s",

@@ -99,6 +99,8 @@ class Decision:
         """The instances whose allocations change."""
         self.leaving: dict[InstanceKey, None] = {}
         """Running instances that have to end on their host: they stop, move or are replaced."""
+        self.updating: dict[InstanceKey, None] = {}
+        """Running groups that are about to replace members."""
         self.checks: dict[str, float] = {}
         """The programs that the hosts should check, and since when."""
         self.notes: dict[InstanceKey, Reason] = {}

@@ -89,6 +89,12 @@ class Kind(abc.ABC):
         """Whether an instance should move: its host is drained, or may not run it any more."""
         return bool(decision.hosts.why_not_here(instance[0], self.program, allocation.node))
 
+    def may_move(
+        self, decision: Decision, search: HostSearch, instance: InstanceKey, allocation: Allocation
+    ) -> bool:
+        """Whether a misplaced instance may stop now."""
+        return True
+
     # --- the search for a host --------------------------------------------------------------
 
     def pick_host(

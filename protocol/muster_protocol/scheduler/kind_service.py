@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from muster_protocol.programs.conditions import serves
 from muster_protocol.programs.reasons import Plain
 from muster_protocol.programs.records import Allocation
 from muster_protocol.scheduler import rollout
 from muster_protocol.scheduler.databases import why_not_restart
 from muster_protocol.scheduler.decision import Decision, HostSearch
 from muster_protocol.scheduler.kind import Kind
+from muster_protocol.scheduler.placement import mismatch
 from muster_protocol.scheduler.stored import InstanceKey
 
 
@@ -35,6 +37,17 @@ class Service(Kind):
             decision.notes[instance] = Plain(reason)
             return False
         return self._has_replacement(decision, search, instance, allocation)
+
+    def may_move(
+        self, decision: Decision, search: HostSearch, instance: InstanceKey, allocation: Allocation
+    ) -> bool:
+        """A declaration that excludes the hosts of several instances is a rollout, too."""
+        facts = decision.hosts.facts(allocation.node)
+        host = decision.hosts.name(allocation.node)
+        is_excluded = facts is not None and mismatch(self.program, host, facts.labels)
+        if self.program.keyed or not (is_excluded and serves(decision.condition(instance))):
+            return True
+        return rollout.is_its_turn(decision, search, instance, self.program)
 
     def _has_replacement(
         self, _decision: Decision, search: HostSearch, instance: InstanceKey, allocation: Allocation

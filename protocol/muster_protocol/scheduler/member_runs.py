@@ -12,7 +12,7 @@ a change that waits.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Container, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from typing import Final
 
 from msgspec.structs import replace
@@ -43,11 +43,11 @@ PREEMPT_AFTER_S: Final = 3_600.0
 PREEMPTED: Final = "it has no `time-limit`, and after an hour was stopped for a change of its group"
 
 
-def decide_runs(decision: Decision, updating: Container[InstanceKey]) -> None:
-    """Add to a decision about the groups. `updating`: those that are about to replace members."""
+def decide_runs(decision: Decision) -> None:
+    """Add to a decision about the groups."""
     for name, entry in decision.stored.programs.items():
         for member in jobs_of(entry.record.task).values():
-            _Runs(decision, name, member).decide(is_updating=(name, "0") in updating)
+            _Runs(decision, name, member).decide(is_updating=(name, "0") in decision.updating)
 
 
 class _Runs:

@@ -173,8 +173,9 @@ class MoveTracker:
 
 def is_preparing(note: Reason) -> bool:
     """Whether the target of a move receives the volume or the image, or imports the agent, or
-    a member finishes its run."""
-    return code_of(note) in (Code.COPYING, Code.PULLING, Code.AWAITS_RUN, *LOADS)
+    a member finishes its run or its migration."""
+    awaited = Code.AWAITS_RUN, Code.AWAITS_MIGRATION
+    return code_of(note) in (Code.COPYING, Code.PULLING, *awaited, *LOADS)
 
 
 def _may_move(program: StoredRecord[Program] | None, allocation: Allocation) -> bool:

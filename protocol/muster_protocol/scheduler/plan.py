@@ -35,6 +35,7 @@ from muster_protocol.scheduler.gpus import is_busy
 from muster_protocol.scheduler.kinds import kind_of
 from muster_protocol.scheduler.member_runs import decide_runs, why_run_goes_first
 from muster_protocol.scheduler.member_updates import MemberUpdate, update_of
+from muster_protocol.scheduler.migrations import why_migration_goes_first
 from muster_protocol.scheduler.placement import Choice, is_awaited, is_refusal
 from muster_protocol.scheduler.stored import InstanceKey
 from muster_protocol.store.commands import DeletePrefix
@@ -95,7 +96,7 @@ class Plan:
             else:
                 self._reconcile_free(instance)
         self._keep_stand_ins()
-        decide_runs(self._decision, self.updates)
+        decide_runs(self._decision)
 
     def _keep_stand_ins(self) -> None:
         decision = self._decision
@@ -227,6 +228,8 @@ class Plan:
             return self._must_move(instance, allocation)
         if not kind.is_misplaced(decision, instance, allocation):
             return False
+        if not kind.may_move(decision, self, instance, allocation):
+            return False
         choice = self.find_host(instance, allocation)
         return choice is not None and choice.node != allocation.node
 
@@ -243,6 +246,7 @@ class Plan:
             reason = decision.lists.why_not_move(instance[0])
         if not reason and instance not in decision.previous_leaving:
             reason = why_run_goes_first(decision, instance)
+            reason = reason or why_migration_goes_first(decision, instance)
         if reason:
             decision.notes[instance] = reason
         return not reason
@@ -271,10 +275,12 @@ class Plan:
         elif reason := (
             self._why_still_listed(instance[0], own.node)
             or why_run_goes_first(decision, instance, update.members)
+            or why_migration_goes_first(decision, instance)
         ):
             decision.notes[instance] = reason
         else:
             self.updates[instance] = update
+            decision.updating[instance] = None
         return True
 
     def _must_move(self, instance: InstanceKey, allocation: Allocation) -> bool:

@@ -56,13 +56,16 @@ def is_its_turn(
 ) -> bool:
     """Whether this instance may stop now to get the new version, because all others are available.
     Those that no host can run do not count, nor do those of silent hosts. One that has never become
-    healthy may stop at any time: two of them would wait for each other for ever."""
+    healthy may stop at any time: two of them would wait for each other for ever. One that a failed
+    version has impaired goes before those that serve, or each further failure would cost a host."""
     name, own_slot = instance
-    if isinstance(decision.condition(instance), Starting):
+    condition = decision.condition(instance)
+    if isinstance(condition, Starting):
         return True
     for slot in decision.slots(name, program):
         other = name, slot
-        if slot == own_slot or _is_available(decision, other, program):
+        goes_first = serves(condition) and _has_failed_version(decision, other, program)
+        if slot == own_slot or (_is_available(decision, other, program) and not goes_first):
             continue
         if not (decision.is_silent(other) or _has_no_host(decision, search, other, program)):
             which = decision.hosts.name(slot) if program.everywhere else f"instance {slot}"
@@ -133,7 +136,21 @@ def _surplus(decision: Decision, name: str, program: Program) -> InstanceKey | N
 def _is_available(decision: Decision, instance: InstanceKey, program: Program) -> bool:
     if instance in decision.leaving or instance in decision.previous_leaving:
         return False
+    if instance in decision.updating:
+        return False
     return _is_healthy(program, decision.allocation(instance), decision.state(instance))
+
+
+def _has_failed_version(decision: Decision, instance: InstanceKey, program: Program) -> bool:
+    """Whether an instance does not serve with an earlier version that has never been healthy."""
+    rollout = decision.rollouts.get(instance[0])
+    allocation = decision.allocation(instance)
+    if rollout is None or not rollout.passed < allocation.version < program.version:
+        return False
+    state = decision.state(instance)
+    return (
+        state is None or is_replacing(allocation, state) or not serves(condition_of(program, state))
+    )
 
 
 def _is_healthy(program: Program, allocation: Allocation, state: InstanceState | None) -> bool:

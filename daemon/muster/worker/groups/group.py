@@ -17,7 +17,7 @@ The group then goes on without it.
 
 **A new version** stops the members that differ in reverse order, and then starts the missing ones
 in order. The others run on. They also do if a new migration fails: the members after it then wait
-for the next version, which runs it again.
+for the next version, which runs it again. No member is replaced while a migration runs.
 
 **Members with a schedule** are not part of this sequence (`jobs`). Their runs stop first.
 
@@ -49,7 +49,7 @@ from muster_protocol.programs.exchange import (
     RunInstance,
 )
 from muster_protocol.programs.member_jobs import started_names
-from muster_protocol.programs.members import is_up_despite_problem
+from muster_protocol.programs.members import MIGRATION_WAIT_S_MAX, is_up_despite_problem
 from muster_protocol.programs.reasons import Code, Plain, Reason, prefixed
 from muster_protocol.programs.records import Allocation, InstanceEnd, Program, Task
 from muster_protocol.programs.wording import say
@@ -66,7 +66,7 @@ long for a program without a check."""
 CONNECT_TIMEOUT_S: Final = 30.0
 """How long a replacement waits for a container that is just starting. If Podman is killed while it
 connects one, the member's address stays allocated."""
-CONNECT_POLL_INTERVAL_S: Final = 0.1
+POLL_INTERVAL_S: Final = 0.1
 
 EXCUSED_FAILURES_MAX: Final = 3
 """A member's count stays there while an earlier one is not up, and its backoff at 4 s."""
@@ -181,6 +181,7 @@ class Group:
                 break
             if name not in self._members:
                 member = self._new_member(name)
+                member.began = self._clock.now()
                 member.is_replacement = self._run.version != self._first_version
                 self._nursery.start_soon(self._supervise, member)
                 self._changed()
@@ -193,16 +194,30 @@ class Group:
         return self._members[name]
 
     async def _remove(self, member: Member) -> None:
+        await self._await_migration()
+        if self._must_stop.is_set():
+            return  # all members stop now, in their order
         what = "replaced" if member.name in self._run.task.member_names else "removed"
         self._note(f"{member.name}: it is {what}, while the group runs on")
         with self._clock.move_on_after(CONNECT_TIMEOUT_S):
-            while (
-                member.lacks_container and member in self.members and not self._must_stop.is_set()
-            ):
-                await self._clock.sleep(CONNECT_POLL_INTERVAL_S)
+            while member.lacks_container and self._goes_on(member):
+                await self._clock.sleep(POLL_INTERVAL_S)
         await self._stop(member)
         del self._members[member.name]
         self._report_health()
+
+    async def _await_migration(self) -> None:
+        """It may have started after the report on which the leader has decided."""
+        for member in self.members:
+            left_s = member.began + MIGRATION_WAIT_S_MAX - self._clock.now()
+            if member.run.task.is_migration and left_s > 0:
+                self._note(f"{member.name}: the next version waits for the end of this migration")
+                with self._clock.move_on_after(left_s):
+                    while self._goes_on(member):
+                        await self._clock.sleep(POLL_INTERVAL_S)
+
+    def _goes_on(self, member: Member) -> bool:
+        return not (member.has_ended.is_set() or self._must_stop.is_set())
 
     # --- reports ------------------------------------------------------------------------------
 

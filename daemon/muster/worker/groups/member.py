@@ -66,6 +66,8 @@ class Member(OrderedInstance):
         self.digest = digest_in(group, name)
         self.is_replacement = False
         """It has joined a group that was running already."""
+        self.began = 0.0
+        """When it had its turn."""
         self.problem: Reason = ""
         self.failures = 0
         """In a row."""
@@ -112,6 +114,7 @@ class Member(OrderedInstance):
             problem=str(self.problem),
             version=self.run.version,
             failures=self.failures,
+            is_migration=self.run.task.is_migration,
         )
 
     def started(self, running: RunningInstance) -> None:
@@ -122,7 +125,9 @@ class Member(OrderedInstance):
 def waiting_state(group: RunInstance, name: str, task: Task) -> MemberState:
     """The report about a member that has not had its turn."""
     digest = digest_in(group, name)
-    return MemberState(name, MemberPhase.WAITING, digest=digest, image=_image(task))
+    return MemberState(
+        name, MemberPhase.WAITING, digest=digest, image=_image(task), is_migration=task.is_migration
+    )
 
 
 def digest_in(group: RunInstance, name: str) -> bytes:

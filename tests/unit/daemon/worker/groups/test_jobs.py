@@ -54,6 +54,32 @@ async def test_a_new_migration_stops_only_the_members_after_it(host, autojump_cl
     assert host.events[3:] == ["migrate has ended", "start app"]
 
 
+@pytest.mark.parametrize(
+    "members", [STACK, (replace(DB, command=("db", "2")), *RELEASE[1:]), (DB,)]
+)
+async def test_no_member_is_replaced_while_a_migration_runs(host, members, autojump_clock):
+    await update(host, RELEASE, 2)
+    await update(host, members, 3)
+    await trio.sleep(600)
+    assert host.events == ["stop app", "app has ended", "start migrate"]
+    assert any(each.is_migration for each in host.described[-1].members)
+    await end(host, "migrate")
+    assert host.events[3] == "migrate has ended"
+    assert len(host.events) > 4 or members == (DB,)
+
+
+@pytest.mark.parametrize("is_stopped", [False, True])
+async def test_a_hung_migration_ends_with_its_group_or_after_an_hour(
+    host, is_stopped, autojump_clock
+):
+    await update(host, RELEASE, 2)
+    await update(host, STACK, 3)
+    if is_stopped:
+        host.group.ask_to_stop()
+    await trio.sleep(1 if is_stopped else 3_600)
+    assert host.events[3:5] == ["stop migrate", "migrate has ended"]
+
+
 async def test_a_failed_migration_leaves_the_database_running_until_the_next_version(
     host, autojump_clock
 ):

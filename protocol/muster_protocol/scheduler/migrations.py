@@ -1,0 +1,48 @@
+"""A planned change of a group waits for its running migration, which a stop would leave half done.
+
+That holds for releases, rollbacks, restarts and moves, but not for `muster stop`. A migration may
+hang, so they wait only during its first hour. A report may be a second old, so a migration that is
+next in line counts as running, and the worker itself waits before it replaces any member.
+"""
+
+from __future__ import annotations
+
+from muster_protocol.programs.exchange import InstanceState, MemberPhase, MemberState, Phase
+from muster_protocol.programs.members import MIGRATION_WAIT_S_MAX
+from muster_protocol.programs.reasons import Code, Reason
+from muster_protocol.programs.wording import say
+from muster_protocol.scheduler.decision import Decision
+from muster_protocol.scheduler.stored import InstanceKey
+
+
+def why_migration_goes_first(decision: Decision, instance: InstanceKey) -> Reason:
+    """Why a planned stop of a group, or of its members, has to wait; "" if it need not."""
+    name = instance[0]
+    task = decision.stored.programs[name].record.task
+    members = zip(task.member_names, task.members, strict=True)
+    declared = [member for member, own in members if own.is_migration]
+    rollout = decision.rollouts.get(name)
+    if rollout is not None and rollout.is_return and decision.stored.is_gated(instance):
+        return ""  # the volume returns to its snapshot, which undoes the migration
+    state = decision.state(instance)
+    if state is None:  # its host has not reported to this leader yet
+        return say(Code.CHECKING) if declared else ""
+    if state.phase is Phase.STOPPING or state.age_s - state.updated_s >= MIGRATION_WAIT_S_MAX:
+        return ""
+    for member in state.members:
+        # Earlier workers do not mark their migrations.
+        if not (member.is_migration or member.name in declared):
+            continue
+        if state.version < decision.allocation(instance).version:
+            return say(Code.CHECKING)  # the order that is under way may start it
+        if _is_under_way(member, state):
+            return say(Code.AWAITS_MIGRATION, detail=name, member=member.name)
+    return ""
+
+
+def _is_under_way(migration: MemberState, state: InstanceState) -> bool:
+    if migration.phase is MemberPhase.STARTING or migration.is_outdated:
+        return True
+    earlier = state.members[: state.members.index(migration)]
+    is_next = all(each.phase in (MemberPhase.RUNNING, MemberPhase.DONE) for each in earlier)
+    return migration.phase is MemberPhase.WAITING and is_next
