@@ -17,7 +17,8 @@ here=${0%/*}
 case $1 in
     build) echo "$@" >>"$here/builds"; [ ! -e "$here/fails" ] || { echo "no such base"; exit 1; } ;;
     image) echo sha256:1 ;;
-    save) exec cat "$here/image.tar" ;;
+    save) [ "$2" = sha256:1 ] || { echo "invalid repository name" >&2; exit 1; }
+          exec cat "$here/image.tar" ;;
 esac
 """
 
@@ -50,7 +51,8 @@ def saved_image(layers: Sequence[bytes], *, is_compressed: bool = False, **field
 
 
 def fake_docker(directory: Path, archive: bytes) -> dict[str, str]:
-    """Returns the variables that choose it. It logs to `builds`, and fails if `fails` exists."""
+    """Returns the variables that choose it. It logs to `builds`, and fails if `fails` exists. As
+    with the containerd store, it saves no image by a bare id."""
     directory.mkdir(exist_ok=True)
     (directory / "docker").write_text(DOCKER)
     (directory / "docker").chmod(0o755)

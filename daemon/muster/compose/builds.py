@@ -8,17 +8,24 @@ import os
 import re
 import subprocess
 from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
 from typing import Any, Final
 
 import msgspec
+from msgspec.structs import replace
 
 from muster.compose import values
 from muster.compose.mounts import Paths
+from muster.compose.podman_cache import LastBuild, escapes_cache
 from muster.compose.short_names import searching_docker_hub
 from muster.scheduler.commands.images.engines import Engine
 from muster_protocol.errors import LocalError, UsageError
 
 REMOTE: Final = re.compile(r"[a-z][a-z0-9+.-]*://|git@|service:")
+REMOTE_ADD: Final = re.compile(
+    r"^\s*ADD\s(.*\\\s*\n)*.*(://|git@|\$)", re.MULTILINE | re.IGNORECASE
+)
+STEP: Final = re.compile(r"(\[\d+/\d+\] )?STEP ")
 
 BASE: Final = "x-directory"
 """In a normalized `build`: the directory of its compose file."""
@@ -53,6 +60,9 @@ class Build(msgspec.Struct, frozen=True):
     options: tuple[str, ...] = ()
     inline: str = ""
     variables: tuple[tuple[str, str], ...] = ()
+
+    def values_of(self, option: str) -> list[str]:
+        return [x.partition("=")[2] for x in self.options if x.startswith(f"{option}=")]
 
 
 def normalized(value: Any, paths: Paths) -> dict[str, Any]:
@@ -137,6 +147,13 @@ def _secret(
     return f"{option},env={variable}"
 
 
+def for_platform(build: Build, architecture: str) -> Build:
+    """With this architecture, unless the service names its platform."""
+    if not architecture or build.values_of("--platform"):
+        return build
+    return replace(build, options=(f"--platform=linux/{architecture}", *build.options))
+
+
 def run_build(build: Build, image: str, engine: Engine, show: Callable[[str], object]) -> str:
     """Returns the id of the image. `show` gets the engine's lines. Errors: LocalError.
 
@@ -147,17 +164,62 @@ def run_build(build: Build, image: str, engine: Engine, show: Callable[[str], ob
         raise UsageError(f"cannot build {image}: there is no directory {build.context}")
     key = hashlib.sha256(os.fsencode(f"{image} {build.context}")).hexdigest()[:12]
     tag = f"localhost/muster-build:{re.sub(r'[^A-Za-z0-9]', '-', image)[:100]}-{key}"
-    options = list(build.options)
-    if engine.name == "podman":  # its own format drops HEALTHCHECK and SHELL, and its caches differ
-        options = [each for each in options if not each.startswith("--cache-")]
-        options += ["--format=docker", "--layers"]
-    elif engine.environ.get("BUILDX_BUILDER"):  # or else the tag would stay on an earlier build
-        options.append("--load")
-    last = ""
+
+    def run(*options: str) -> list[str]:
+        return _run(build, image, engine, [f"--tag={tag}", *options], show)
+
+    if engine.name == "docker":  # without --load, the tag would stay on an earlier build
+        run(*build.options, *(["--load"] if engine.environ.get("BUILDX_BUILDER") else []))
+        return engine.image_id(tag)
+    # Podman's own format drops HEALTHCHECK and SHELL, and its caches differ.
+    options = [each for each in build.options if not each.startswith("--cache-")]
+    options += ["--format=docker", "--layers"]
+    dockerfile = _dockerfile(build)
+    if not escapes_cache(dockerfile):
+        # Only its steps show what a remote Dockerfile or the ONBUILD of a base image does.
+        steps = [line for line in run(*options) if STEP.match(line)]
+        if "--no-cache" in options or not escapes_cache("\n".join(steps)):
+            return engine.image_id(tag)
+    paths = _local_inputs(build, dockerfile)
+    last = LastBuild(engine, key, [dockerfile, *options], paths) if paths else None
+    if last is not None and (image_id := last.find()):
+        show(f"{image}: nothing has changed since its last build")
+        return image_id
+    show(f"{image}: no cache is used, because Podman's misses edits in bind mounts and heredocs")
+    run(*options, "--no-cache")
+    image_id = engine.image_id(tag)
+    if last is not None:
+        last.replace(image_id)
+    return image_id
+
+
+def _dockerfile(build: Build) -> str:
+    """Its text; "" if it is remote. If it cannot be read, the engine says why."""
+    if not (build.inline or REMOTE.match(build.context)):
+        with contextlib.suppress(OSError):
+            return Path(*build.values_of("--file")).read_text(encoding="utf-8", errors="replace")
+    return build.inline
+
+
+def _local_inputs(build: Build, dockerfile: str) -> list[str]:
+    """The paths that a build reads; none if it has to run even while these stay the same."""
+    contexts = [build.context, *(x.partition("=")[2] for x in build.values_of("--build-context"))]
+    is_remote = any(map(REMOTE.match, contexts)) or REMOTE_ADD.search(dockerfile)
+    if is_remote or not set(FLAGS.values()).isdisjoint(build.options):
+        return []
+    [file] = build.values_of("--file")
+    return [*contexts, f"{file}.dockerignore", f"{file}.containerignore"]
+
+
+def _run(
+    build: Build, image: str, engine: Engine, options: list[str], show: Callable[[str], object]
+) -> list[str]:
+    """Returns the engine's lines. Errors: LocalError."""
+    lines = [""]
     with (
         searching_docker_hub(engine) as environ,
         subprocess.Popen(  # noqa: S603 (no shell)
-            [engine.name, "build", f"--tag={tag}", *options, build.context],
+            [engine.name, "build", *options, build.context],
             env={**environ, **dict(build.variables)},
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
@@ -171,9 +233,9 @@ def run_build(build: Build, image: str, engine: Engine, show: Callable[[str], ob
             process.stdin.write(build.inline)
         for line in filter(None, map(str.rstrip, process.stdout)):
             show(line)
-            last = line
+            lines.append(line)
     if process.returncode:
         raise LocalError(
-            f"cannot build {image}, so nothing changed: {last.removeprefix('Error: ')}"
+            f"cannot build {image}, so nothing changed: {lines[-1].removeprefix('Error: ')}"
         )
-    return engine.image_id(tag)
+    return lines

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import argparse
 import os
+from collections import Counter
 from typing import Any
 
 from msgspec.structs import replace
 
-from muster.compose.builds import Build, run_build
+from muster.compose.builds import Build, for_platform, run_build
 from muster.compose.project import load
 from muster.compose.report import Report, TooLarge
 from muster.compose.stack import Stack, stack_of
@@ -18,10 +19,12 @@ from muster.scheduler.commands.images.engines import NotInstalled, engines, find
 from muster.scheduler.commands.images.local_image import LocalImage
 from muster.scheduler.commands.uploads import stored_image_entry
 from muster.scheduler.commands.waiting import call_with_retry
+from muster_protocol.control.programs import HostRow
 from muster_protocol.errors import UsageError
-from muster_protocol.programs.images import pushed_containers
-from muster_protocol.programs.records import Task
+from muster_protocol.programs.images import pushed_containers, pushed_images
+from muster_protocol.programs.records import Program, Task
 from muster_protocol.programs.rules.paths import mounts_of
+from muster_protocol.scheduler.placement import mismatch
 
 
 def prepared(
@@ -49,7 +52,8 @@ def prepared(
         raise UsageError(f"{args.file}: {error}") from error
     if args.build and not stack.builds:
         raise UsageError(f"--build has no effect: no service of {args.file} has a `build` to push")
-    rows = call_with_retry(context, context.client.programs.list).programs
+    listed = call_with_retry(context, context.client.programs.list)
+    rows = listed.programs
     deployed = next((x.program.task for x in rows if x.name == stack.name and x.program), Task())
     _check_mounts(stack, deployed, report)
     if not args.build:
@@ -57,7 +61,8 @@ def prepared(
     report.end_if_refused()
     for note in report.decisions if deployed.members else (*report.notes, *ALWAYS):
         context.terminal.note(note)
-    return {stack.name: stack.table}, _built(stack, context) if args.build else {}
+    architecture = _architecture(stack.program, listed.hosts, deployed)
+    return {stack.name: stack.table}, _built(stack, architecture, context) if args.build else {}
 
 
 def _check_mounts(stack: Stack, deployed: Task, report: Report) -> None:
@@ -92,12 +97,24 @@ def _keep_images(stack: Stack, deployed: Task, context: Context, report: Report)
                 report.ask(f"it keeps its deployed image: {error}", member["name"])
 
 
-def _built(stack: Stack, context: Context) -> dict[str, LocalImage]:
+def _architecture(program: Program, hosts: list[HostRow], deployed: Task) -> str:
+    """That of the hosts which may run the program; "" if it is unknown. If they differ, a release
+    keeps the deployed one, whose hosts have the data. Otherwise the most frequent one wins."""
+    fitting = (host for host in hosts if not mismatch(program, host.name, host.labels))
+    offered = Counter(host.architecture for host in fitting if host.architecture)
+    kept = [image.architecture for image in pushed_images(deployed)]
+    kept = [each for each in kept if each in offered or not offered]
+    return next(iter(kept or sorted(offered, key=lambda each: (-offered[each], each))), "")
+
+
+def _built(stack: Stack, architecture: str, context: Context) -> dict[str, LocalImage]:
     engine = engines(context.environ)[0]
     images: dict[Build, LocalImage] = {}
     for name, build in stack.builds.items():
         if build not in images:
             context.terminal.note(f"building {name} with {engine.name}")
-            image_id = run_build(build, name, engine, context.terminal.note)
+            image_id = run_build(
+                for_platform(build, architecture), name, engine, context.terminal.note
+            )
             images[build] = LocalImage(name, engine, image_id)
     return {name: images[build] for name, build in stack.builds.items()}

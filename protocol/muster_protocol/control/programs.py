@@ -718,7 +718,8 @@ class FailoverRow(Result, frozen=True, kw_only=True):
 class HostRow(Result, frozen=True, kw_only=True):
     """A host that can run programs. `copies`: how many instances it has. `memory_bytes`, `cores`:
     all that it has; 0 if it does not say. `homeless`: its programs for which no other host has
-    enough of what `lacking` names: "memory" or "GPUs". `gpus`: all that it gives out."""
+    enough of what `lacking` names: "memory" or "GPUs". `gpus`: all that it gives out.
+    `architecture`: such as "amd64"; "" if it does not say."""
 
     name: str
     copies: int
@@ -731,6 +732,7 @@ class HostRow(Result, frozen=True, kw_only=True):
     gpus: list[GpuRow] = []
     gpus_in_use: int = 0
     failover: FailoverRow | None = None
+    architecture: str = ""
 
 
 class ProgramsResult(Result, frozen=True, kw_only=True):

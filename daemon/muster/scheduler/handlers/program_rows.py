@@ -137,6 +137,7 @@ class ProgramRows:
             labels=host.labels,
             memory_bytes=host.memory_bytes,
             cores=host.cores,
+            architecture=host.architecture,
             gpus=[GpuRow(**asdict(gpu)) for gpu in host.gpus],
             gpus_in_use=self._gpus_in_use[host.node],
             failover=FailoverRow.of(host.failover, self._terms.get(host.node)),

@@ -67,7 +67,8 @@ class LocalImage:
         directory = self._engine.environ.get("TMPDIR") or "/var/tmp"  # noqa: S108 (it has no name)
         file = tempfile.TemporaryFile(dir=directory)  # noqa: SIM115 (the next line closes it)
         weakref.finalize(self, file.close)
-        self._engine.run("save", self._id, output=file)
+        # With its containerd store, Docker takes a bare id for a wrong name.
+        self._engine.run("save", f"sha256:{self._id}", output=file)
         file.seek(0)
         return ImageArchive(file)
 

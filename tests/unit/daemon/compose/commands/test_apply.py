@@ -56,6 +56,15 @@ class Project:
         [item] = trio.run(self.model.ask, "programs.export")
         return DECODERS[PROGRAMS].decode(item.record)
 
+    def give_architectures(self, architectures):
+        async def overview(*args, **options):
+            seen = await ProgramsDaemon.overview(self.model, *args, **options)
+            by_name = sorted(seen.hosts, key=lambda host: self.model.cluster.names[host.node])
+            pairs = zip(by_name, architectures, strict=True)
+            return replace(seen, hosts=[replace(host, architecture=x) for host, x in pairs])
+
+        self.model.overview = overview
+
     def builds(self):
         return (self.engine / "builds").read_text().splitlines()
 
@@ -191,6 +200,29 @@ def test_the_dockerfile_is_found(project, service, file):
     Path(file).touch()
     project.apply(f"services: {{web: {{{service}}}}}", "--build", "--yes")
     assert f"--file={Path.cwd()}/{file} " in project.builds()[0]
+
+
+@pytest.mark.parametrize(
+    ("hosts", "more", "platform"),
+    [
+        (("amd64", "amd64", "amd64"), "}}", "linux/amd64"),
+        (("amd64", "arm64", "arm64"), "}}", "linux/arm64"),
+        (("amd64", "arm64", "arm64"), "}}, x-muster: {on: h0}", "linux/amd64"),
+        (("amd64", "arm64", "arm64"), ", platform: linux/amd64}}", "linux/amd64"),
+    ],
+)
+def test_a_build_is_for_the_platform_of_the_hosts(project, hosts, more, platform):
+    project.give_architectures(hosts)
+    project.apply(f"{{services: {{web: {{build: . {more}}}", "--build", "--yes")
+    assert re.findall(r"--platform=(\S+)", project.builds()[0]) == [platform]
+
+
+def test_a_release_keeps_its_platform_when_other_hosts_join(project):
+    project.give_architectures(("amd64", "amd64", "arm64"))
+    project.apply("services: {web: {build: .}}", "--build", "--yes")
+    project.give_architectures(("amd64", "arm64", "arm64"))
+    project.apply("services: {web: {build: .}}", "--build", "--yes")
+    assert "--platform=linux/amd64" in project.builds()[1]
 
 
 def test_the_image_of_another_builder_is_loaded(project):

@@ -1,0 +1,103 @@
+"""Builds in which Podman's cache would miss an edit."""
+
+from __future__ import annotations
+
+import os
+import random
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from muster.compose.builds import Build, run_build
+from muster.compose.podman_cache import escapes_cache
+from muster.scheduler.commands.images.engines import Engine
+from testkit.registry import busybox_layer
+
+BINDING = (
+    "--mount=type=bind,target=/src",
+    "--mount=target=/src",
+    "--mount=source=uv.lock,target=/type=cache",
+    '--mount="target=/my src,type=bind"',
+    "--mount=type=${KIND},target=/src",
+    "--mount=from=build,target=/src",
+    "--mount=type=cache,from=build,target=/src",
+    "<<END",
+    "cat <<-'END'",
+)
+HARMLESS = (
+    "--mount=type=cache,target=/root/.cache",
+    '--mount="id=key,type=secret"',
+    "--mount=type=ssh",
+    "--mount=target=/tmp,type=tmpfs",
+    "--network=none",
+    'cat <<<"text"',
+)
+
+
+def test_a_bind_is_found_however_its_lines_are_broken():
+    rng = random.Random(1)
+    for _ in range(500):
+        binding = rng.sample(BINDING, rng.randrange(2))
+        words = [*rng.sample(HARMLESS, rng.randrange(3)), *binding]
+        rng.shuffle(words)
+        text = f"{rng.choice(('RUN', 'run', 'ONBUILD RUN'))} {' '.join(words)} make"
+        escape, end = rng.choice("\\`"), rng.choice(("\n", "\r\n"))
+        between = rng.choice(("", end, f"  # no --mount=type=bind{end}"))
+        for at in sorted(rng.sample(range(4, len(text)), 3), reverse=True):
+            text = f"{text[:at]}{escape}{rng.choice(('', ' '))}{end}{between}{text[at:]}"
+        assert escapes_cache(f"FROM base{end}{text}{end}") == bool(binding), text
+
+
+class Podman:
+    """The real one, with a store of its own."""
+
+    def __init__(self, directory: Path) -> None:
+        settings = directory / "storage.conf"
+        settings.write_text(
+            f'[storage]\ndriver = "vfs"\ngraphroot = "{directory}/a"\nrunroot = "{directory}/b"'
+        )
+        own = {"CONTAINERS_STORAGE_CONF": str(settings), "BUILDAH_ISOLATION": "chroot"}
+        self.engine = Engine("podman", os.environ | own)
+        self.context = directory / "context"
+        self.context.mkdir()
+        self.import_base("1")
+
+    def import_base(self, label: str) -> None:
+        command = ["podman", "import", "-q", f"--change=ENV=BASE={label}", "-", "localhost/box"]
+        subprocess.run(command, input=busybox_layer(), env=self.engine.environ, check=True)
+
+    def build(self, dockerfile: str) -> str:
+        options = ("--file=-", "--network=host", "--ulimit=nofile=1024", "--ulimit=nproc=1024")
+        return run_build(Build(str(self.context), options, dockerfile), "web", self.engine, print)
+
+    def app_of(self, image_id: str) -> str:
+        return Path(self.engine.run("image", "mount", image_id), "app").read_text()
+
+
+READ = "busybox cat /src/code >/app"
+FORMS = {
+    "bind": f"FROM localhost/box\nRUN --mount=type=bind,target=/src {READ}",
+    "stage": "FROM scratch AS source\nCOPY code /\nFROM localhost/box\n"
+    f"RUN --mount=type=bind,from=source,target=/src \\\n {READ}",
+    "onbuild": "FROM localhost/trigger",
+}
+
+
+@pytest.mark.integration
+@pytest.mark.root
+@pytest.mark.skipif(not shutil.which("podman"), reason="needs podman")
+@pytest.mark.parametrize("form", FORMS)
+def test_podman_builds_each_edit_and_nothing_else(tmp_path, form):
+    podman = Podman(tmp_path)
+    trigger = podman.build(f"FROM localhost/box\nONBUILD RUN --mount=type=bind,target=/src {READ}")
+    podman.engine.run("tag", trigger, "localhost/trigger")
+    for code in ("one", "two", "one"):
+        (podman.context / "code").write_text(code)
+        image_id = podman.build(FORMS[form])
+        assert podman.app_of(image_id) == code
+    assert podman.build(FORMS[form]) == image_id
+    podman.import_base("2")
+    assert podman.build(FORMS[form]) != image_id
+    assert podman.engine.run("images", "--format={{.Repository}}").count("muster-build/") == 1
