@@ -22,6 +22,7 @@ from muster.scheduler.commands.waiting import call_with_retry
 from muster_protocol.control.programs import HostRow
 from muster_protocol.errors import UsageError
 from muster_protocol.programs.images import pushed_containers, pushed_images
+from muster_protocol.programs.plans import PlanBasis, basis_of
 from muster_protocol.programs.records import Program, Task
 from muster_protocol.programs.rules.paths import mounts_of
 from muster_protocol.scheduler.placement import mismatch
@@ -29,8 +30,9 @@ from muster_protocol.scheduler.placement import mismatch
 
 def prepared(
     args: argparse.Namespace, context: Context
-) -> tuple[dict[str, Any], dict[str, LocalImage]]:
-    """The table of the group, and the images that were built for it. Errors: MusterError."""
+) -> tuple[dict[str, Any], dict[str, LocalImage], dict[str, PlanBasis]]:
+    """The table of the group, the images that were built for it, and the deployed program on which
+    both are based. Errors: MusterError."""
     if args.prune:
         raise UsageError("--prune would remove all programs but this project: use muster rm")
     if not os.path.isfile(args.file):
@@ -53,8 +55,8 @@ def prepared(
     if args.build and not stack.builds:
         raise UsageError(f"--build has no effect: no service of {args.file} has a `build` to push")
     listed = call_with_retry(context, context.client.programs.list)
-    rows = listed.programs
-    deployed = next((x.program.task for x in rows if x.name == stack.name and x.program), Task())
+    program = next((row.program for row in listed.programs if row.name == stack.name), None)
+    deployed = program.task if program is not None else Task()
     _check_mounts(stack, deployed, report)
     if not args.build:
         _keep_images(stack, deployed, context, report)
@@ -62,7 +64,8 @@ def prepared(
     for note in report.decisions if deployed.members else (*report.notes, *ALWAYS):
         context.terminal.note(note)
     architecture = _architecture(stack.program, listed.hosts, deployed)
-    return {stack.name: stack.table}, _built(stack, architecture, context) if args.build else {}
+    built = _built(stack, architecture, context) if args.build else {}
+    return {stack.name: stack.table}, built, {stack.name: basis_of(program)}
 
 
 def _check_mounts(stack: Stack, deployed: Task, report: Report) -> None:

@@ -34,6 +34,7 @@ from muster_protocol.limits import EXPIRY_TIMEOUT_S
 from muster_protocol.programs.agent_names import CalledName
 from muster_protocol.programs.conditions import Condition, judge, stops_calls
 from muster_protocol.programs.failover import FALLBACK_TEXTS, FailoverTime
+from muster_protocol.programs.plans import PlanBasis
 from muster_protocol.programs.reasons import Cause, Plain, Reason
 from muster_protocol.programs.records import (
     NAME,
@@ -153,6 +154,8 @@ class PutParams(Params, frozen=True, kw_only=True):
     """It may take the names of its routes from another program."""
     stays_stopped: bool = False
     """Store the program without starting it. This is refused for one that is not stopped."""
+    expected: PlanBasis | None = None
+    """Refuse a change if the program is no longer this one."""
 
     def __repr__(self) -> str:
         return f"PutParams(name={self.name!r})"
@@ -170,6 +173,12 @@ class ProgramParams(Params, frozen=True, kw_only=True):
     """`name`: an existing program."""
 
     name: str
+
+
+class RemoveParams(ProgramParams, frozen=True, kw_only=True):
+    """`name`: an existing program. `expected`: as in `PutParams`."""
+
+    expected: PlanBasis | None = None
 
 
 class RestartParams(ProgramParams, frozen=True, kw_only=True):
@@ -937,7 +946,7 @@ PROGRAM_METHODS: Final[Mapping[str, Method]] = {
     "programs.sync": Method("wait", DEPLOY_NAME, ProgramParams, DoneResult),
     "programs.verify": Method("wait", DEPLOY_ALL, ProgramParams, DoneResult),
     "programs.use": Method("command", DEPLOY_ALL, DataUseParams, DoneResult),
-    "programs.remove": Method("command", DEPLOY_ALL, ProgramParams, DoneResult),
+    "programs.remove": Method("command", DEPLOY_ALL, RemoveParams, DoneResult),
     "programs.logs": Method("items", DEPLOY_NAME, ProgramLogsParams, ProgramLogItem),
     "programs.trace": Method("items", Right("deploy", "filter"), CallLogsParams, ProgramLogItem),
     "programs.output": Method("read", DEPLOY_NAME, OutputParams, OutputResult),

@@ -7,15 +7,18 @@ from typing import Final
 
 from muster_protocol.control.bases import DEPLOY_NAME, VIEW_NAME, DoneResult, Method, Params, Result
 from muster_protocol.control.programs import ProgramParams
+from muster_protocol.programs.plans import PlanBasis
 from muster_protocol.programs.records import Program
 from muster_protocol.types import UInt
 
 
 class RollbackParams(Params, frozen=True, kw_only=True):
-    """`to`: the number of a declaration in the history; 0 for `HistoryResult.previous`."""
+    """`to`: the number of a declaration in the history; 0 for `HistoryResult.previous`.
+    `expected`: as in `PutParams`."""
 
     name: str
     to: UInt = 0
+    expected: PlanBasis | None = None
 
 
 class DeclarationRow(Result, frozen=True, kw_only=True):

@@ -10,13 +10,14 @@ from msgspec.structs import replace
 
 from muster.agents.handlers.restarts import RESTART_TIMEOUT_S, agent_program, while_stopped
 from muster.agents.handlers.stored_tasks import has_tasks, restart
-from muster.agents.stored.access import AgentStore
+from muster.agents.stored.access import AgentStore, has_revision
 from muster.agents.stored.tasks import earlier_states
 from muster.store.access import StoreAccess
 from muster.store.handlers.stored_records import StoredRecords
 from muster_protocol.agents.state import SAVED_STATES
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.errors import Refused
+from muster_protocol.programs.plans import PlanBasis, check_basis
 from muster_protocol.programs.records import (
     ALLOCATIONS,
     DECODERS,
@@ -75,10 +76,16 @@ async def with_state(
     return None
 
 
-async def roll_back(node: StoreAccess, records: StoredRecords, name: str, before: Program) -> str:
+async def roll_back(
+    node: StoreAccess,
+    records: StoredRecords,
+    name: str,
+    before: Program,
+    expected: PlanBasis | None = None,
+) -> str:
     """Return to what `with_state` has found. Returns the message for the user."""
     if before.keyed:
-        return await _replace_by(records, name, before)
+        return await _replace_by(records, name, before, expected)
     store = AgentStore(records.execute)
     before = replace(before, alike_since=0)
 
@@ -95,7 +102,7 @@ async def roll_back(node: StoreAccess, records: StoredRecords, name: str, before
         await while_stopped(node, records, name, change)
         return message
     stop_s = (await agent_program(records, name)).task.stop_within_s
-    await restart(node, name, before, within_s=RESTART_TIMEOUT_S + stop_s)
+    await restart(node, name, before, within_s=RESTART_TIMEOUT_S + stop_s, expected=expected)
     if (await agent_program(records, name)).task.agent != before.task.agent:
         raise Refused("conflict", f"somebody has changed {name} during its rollback")
     return message
@@ -111,16 +118,22 @@ async def _retained(records: StoredRecords, name: str) -> Program | None:
     return before if withdrawn is None or withdrawn.value != encode(before.version) else None
 
 
-async def _replace_by(records: StoredRecords, name: str, before: Program) -> str:
+async def _replace_by(
+    records: StoredRecords, name: str, before: Program, expected: PlanBasis | None
+) -> str:
     """Return to the version `before` of a class with keys, which keeps its states. If they do not
     fit that version, its hosts refuse it, and the present one goes on. So that stays in
     `UNDO`, where the leader finds it, but no further rollback."""
+    entry = await records.read(PROGRAMS + name)
     present = await agent_program(records, name)
+    check_basis(name, expected, present)
     after = replace(before, version=present.version + 1, is_wanted=True)
     changes = (
         Put(WITHDRAWN + name, encode(present.version)),
         Put(UNDO + name, record_bytes(present)),
         Put(PROGRAMS + name, record_bytes(after)),
     )
-    await AgentStore(records.execute).commit(Transaction((), changes))
+    is_unchanged = has_revision(PROGRAMS + name, entry.revision if entry else 0)
+    if not await AgentStore(records.execute).commit(Transaction((is_unchanged,), changes)):
+        raise Refused("conflict", f"somebody has changed {name} during its rollback")
     return f"{name} returns to its earlier version, with the newest states"

@@ -13,6 +13,7 @@ from muster.store.handlers.stored_records import StoredRecords
 from muster_protocol.base import features
 from muster_protocol.effects import Notify
 from muster_protocol.errors import MusterError, OutcomeUnknown, Refused
+from muster_protocol.programs.plans import PlanBasis
 from muster_protocol.programs.records import PROGRAMS, Program
 from muster_protocol.store.deletions import TASKS
 from muster_protocol.types import Severity
@@ -50,10 +51,12 @@ async def finish_tasks(node: StoreAccess) -> None:
                 notices.report(name, Notify("programs.task.delayed", Severity.WARNING, fields))
 
 
-async def remove(node: StoreAccess, name: str, code: tuple[str, ...]) -> str:
+async def remove(
+    node: StoreAccess, name: str, code: tuple[str, ...], expected: PlanBasis | None = None
+) -> str:
     """Remove a program. Returns the message for the user; "" if there was no such program."""
     store = agent_store(node)
-    was_there = await tasks.begin_removal(store, name, code)
+    was_there = await tasks.begin_removal(store, name, code, expected)
     try:
         if await tasks.finish(store, name, node.clock, within_s=REMOVAL_S):
             return f"{name} is removed" if was_there else ""
@@ -75,12 +78,17 @@ async def await_removal(node: StoreAccess, name: str) -> None:
 
 
 async def restart(
-    node: StoreAccess, name: str, earlier: Program | None = None, *, within_s: float
+    node: StoreAccess,
+    name: str,
+    earlier: Program | None = None,
+    *,
+    within_s: float,
+    expected: PlanBasis | None = None,
 ) -> None:
     """Roll a program back to an `earlier` version and its states, or else reset it. Errors: Refused
     if that has not begun; OutcomeUnknown if it goes on."""
     store = agent_store(node)
-    await tasks.begin_restart(store, name, earlier)
+    await tasks.begin_restart(store, name, earlier, expected)
     goes_on = f"the cluster finishes this change of {name} by itself: muster state list"
     try:
         has_ended = await tasks.finish(store, name, node.clock, within_s=within_s)

@@ -26,6 +26,7 @@ from muster_protocol.programs import records as r
 from muster_protocol.programs.agent_names import called_name
 from muster_protocol.programs.last_lines import LAST_LINES
 from muster_protocol.programs.member_jobs import RUNS
+from muster_protocol.programs.plans import PlanBasis, check_basis
 from muster_protocol.store.commands import Delete, Deleted, KeyValue, Purge, Put, Transaction
 from muster_protocol.store.deletions import TASKS
 
@@ -53,14 +54,20 @@ class StoredTask(r.Record, frozen=True, kw_only=True):
 STORED_TASKS: Final[Decoder[StoredTask]] = Decoder(StoredTask)
 
 
-async def begin_removal(store: AgentStore, name: str, code: tuple[str, ...] = ()) -> bool:
+async def begin_removal(
+    store: AgentStore, name: str, code: tuple[str, ...] = (), expected: PlanBasis | None = None
+) -> bool:
     """Delete a program's record. Returns whether there was one, or a removal under way. Without
-    either, the task still deletes what an earlier release has left behind."""
+    either, the task still deletes what an earlier release has left behind. Errors: Refused if the
+    program is not the `expected` one."""
     while True:  # again if somebody else was faster
         entry = await store.read(r.PROGRAMS + name)
         if entry is None and await store.read(TASKS + name) is not None:
             return True
-        is_keyed = entry is not None and r.DECODERS[r.PROGRAMS].decode(entry.value).keyed
+        program = r.DECODERS[r.PROGRAMS].decode(entry.value) if entry is not None else None
+        if program is not None:
+            check_basis(name, expected, program)
+        is_keyed = program is not None and program.keyed
         task = StoredTask(kind="removal", has_shards=is_keyed, code=code)
         is_unchanged = has_revision(r.PROGRAMS + name, entry.revision if entry else 0)
         deletes = (Delete(prefix + name) for prefix in (r.PROGRAMS, *_KEYS))
@@ -69,11 +76,17 @@ async def begin_removal(store: AgentStore, name: str, code: tuple[str, ...] = ()
             return entry is not None
 
 
-async def begin_restart(store: AgentStore, name: str, earlier: r.Program | None = None) -> None:
+async def begin_restart(
+    store: AgentStore,
+    name: str,
+    earlier: r.Program | None = None,
+    expected: PlanBasis | None = None,
+) -> None:
     """Stop a program, to start it again with this `earlier` version and its states. Without one,
     it starts without any states. Errors: Refused if somebody else changes it."""
     if (entry := await store.read(r.PROGRAMS + name)) is not None:
         program: r.Program = r.DECODERS[r.PROGRAMS].decode(entry.value)
+        check_basis(name, expected, program)
         then = replace(earlier or program, is_wanted=True, version=program.version + 1)
         task = StoredTask(kind="rollback" if earlier else "reset", then=then)
         stop = Put(entry.key, encode(replace(program, is_wanted=False)))

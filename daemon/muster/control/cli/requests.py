@@ -58,6 +58,7 @@ class Requests:
         self.programs_put = call("programs.put", programs.PutParams, programs.PutResult)
         self.programs_list = call("programs.list", programs.ProgramsParams, programs.ProgramsResult)
         self.programs_call = call("programs.call", programs.AgentCallParams, programs.CallResult)
+        self.programs_remove = call("programs.remove", programs.RemoveParams, DoneResult)
         self.programs_reset = call("programs.reset", programs.ProgramParams, DoneResult)
         self.programs_rollback = call("programs.rollback", rollouts.RollbackParams, DoneResult)
         self.programs_verify = call("programs.verify", programs.ProgramParams, DoneResult)

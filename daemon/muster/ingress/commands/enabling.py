@@ -14,6 +14,7 @@ from muster.scheduler.commands.waiting import NotDone, ask_hosts, end_each, unti
 from muster_protocol.control.programs import ProgramRow
 from muster_protocol.programs import fronts, ingress
 from muster_protocol.programs.addresses import check_address
+from muster_protocol.programs.plans import basis_of
 from muster_protocol.programs.records import Program
 
 
@@ -35,6 +36,7 @@ def enable(
         check_address(name, {**others, name: program}, programs.get(name))
         files = {} if name == ingress.ADDRESS else secrets
         requests[name] = {"name": name, "program": program, "secrets": files, "replace": True}
+        requests[name]["expected"] = basis_of(programs.get(name))
     plans = [retries.put(context, dry_run=True, takes_address=True, **x) for x in requests.values()]
     surplus = [name for name in before if name not in wanted]
     if (surplus or any(plan.changes for plan in plans)) and not may_replace:

@@ -17,6 +17,7 @@ from muster.scheduler.commands.export_tables import mismatch, table_of
 from muster_protocol.control.bases import DoneResult
 from muster_protocol.control.postgres import SQL_NAME, DatabaseRow
 from muster_protocol.errors import UsageError
+from muster_protocol.programs.plans import basis_of
 from muster_protocol.programs.records import NAME, Program
 from muster_protocol.programs.workloads import has_own_process
 
@@ -129,6 +130,6 @@ def _deploy_again(context: Context, name: str, program: Program | None) -> bool:
     if mismatch(name, program, table, context):
         return False
     fields = declared(name, from_table(table), context, directory=os.devnull)
-    if retries.put(context, replace=True, **fields).restarts:
+    if retries.put(context, replace=True, expected=basis_of(program), **fields).restarts:
         context.terminal.note(f"{name} restarts with the secret")
     return True

@@ -17,6 +17,7 @@ from muster.postgres.commands import operating, servers
 from muster.scheduler.commands import retries, waiting
 from muster.scheduler.commands.verdicts import until_up
 from muster_protocol.errors import UsageError
+from muster_protocol.programs.plans import basis_of
 from muster_protocol.programs.postgres import declaration as d
 from muster_protocol.programs.reasons import Code, code_of
 from muster_protocol.programs.records import DECODERS, PROGRAMS, Program
@@ -37,13 +38,28 @@ def declared_programs(context: Context) -> dict[str, Program]:
     return {x.name: DECODERS[PROGRAMS].decode(x.record) for x in items if x.record}
 
 
-def declare(context: Context, name: str, program: Program, *, dry_run: bool = False) -> PutResult:
-    """Store a new or changed record. It keeps its secrets, and stays stopped if it is."""
+def declare(
+    context: Context,
+    name: str,
+    program: Program,
+    *,
+    replaces: Program | None,
+    dry_run: bool = False,
+) -> PutResult:
+    """Store a new or changed record, unless somebody has changed the one that it `replaces`. It
+    keeps its secrets, and stays stopped if it is."""
     if program.has_trial and not program.on_failure:  # or the cluster's default would apply
         program = replace(program, on_failure="pause")
     kept = {"kept_secrets": program.task.secrets, "stays_stopped": not program.is_wanted}
     return retries.put(
-        context, replace=True, restart=False, name=name, program=program, dry_run=dry_run, **kept
+        context,
+        replace=True,
+        restart=False,
+        name=name,
+        program=program,
+        dry_run=dry_run,
+        expected=basis_of(replaces),
+        **kept,
     )
 
 
@@ -57,18 +73,21 @@ def create(args: argparse.Namespace, context: Context) -> int:
             raise Conflict(f"there is another program {each!r}", "choose another name")
     before = present.get(name)
     programs = _changed(args, before) if before else _new(args, context)
-    plans = [declare(context, *each, dry_run=True) for each in programs.items()]
+    plans = [
+        declare(context, key, each, replaces=present.get(key), dry_run=True)
+        for key, each in programs.items()
+    ]
     if before is None:
         on = _fitting_hosts(context, name, programs[name], needs_all=bool(args.on))
         programs = {key: replace(each, on=on) for key, each in programs.items()}
     elif any(plan.changes for plan in plans) and not args.replace:
         raise Conflict(f"the database {name} has other options", "add --replace to change them")
-    if declare(context, name, programs.pop(name)).restarts:
+    if declare(context, name, programs.pop(name), replaces=before).restarts:
         until_up(context, name)
     if not programs and d.address_name(name) in present:
         retries.end(context, "programs.remove", d.address_name(name))
     for key, program in programs.items():
-        declare(context, key, program)
+        declare(context, key, program, replaces=present.get(key))
     row = servers.until(context, name, servers.is_complete)
     for key in programs:
         until_address_follows(context, key, row.primary)
@@ -141,7 +160,7 @@ def _fitting_hosts(
 ) -> tuple[str, ...]:
     """Hosts check only what is declared, so this declares it for a moment. Errors: NotDone."""
     needed = len(program.on) if needs_all or _former_hosts(context, name) else d.SERVERS_MIN
-    declare(context, name, replace(program, is_wanted=False))
+    declare(context, name, replace(program, is_wanted=False), replaces=None)
     try:
         lacks = _lacks(context, name, program.on)
     finally:
@@ -186,8 +205,9 @@ def replace_host(args: argparse.Namespace, context: Context) -> int:
     holders = [each for each in [d.address_name(name)] if d.is_database_address(present.get(each))]
 
     def place(on: Sequence[str]) -> None:
+        latest = present | declared_programs(context)  # a clone may take hours
         for each in (name, *holders):
-            declare(context, each, replace(present[each], on=tuple(on)))
+            declare(context, each, replace(latest[each], on=tuple(on)), replaces=latest[each])
 
     place(tuple(dict.fromkeys((*before, args.new))))
     if lacks := _lacks(context, name, [args.new]):

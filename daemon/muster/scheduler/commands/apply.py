@@ -15,6 +15,7 @@ from muster.control.cli.parser import Misused
 from muster.scheduler.commands import program_views as views
 from muster.scheduler.commands.declaring import declared, from_table, warn_of_zone
 from muster_protocol.errors import MusterError, UsageError
+from muster_protocol.programs.plans import PlanBasis, basis_of
 from muster_protocol.programs.records import PROGRAMS_MAX
 
 if TYPE_CHECKING:
@@ -85,8 +86,10 @@ def apply_tables(
     context: Context,
     tables: dict[str, Any],
     built: Mapping[str, LocalImage] | None = None,
+    bases: Mapping[str, PlanBasis] | None = None,
 ) -> int:
-    """Show the plan, ask, and deploy. `built`: for a compose project, its new images by name."""
+    """Show the plan, ask, and deploy. For a compose project, `built` has its new images by name,
+    and `bases` the program from which its table has taken images and folders."""
     from muster.scheduler.commands.uploads import send_again
     from muster.scheduler.commands.waiting import call_with_retry
 
@@ -97,7 +100,14 @@ def apply_tables(
         raise UsageError(f"{args.file}: there is no program in it, and --prune would remove all")
     if args.pull:
         wanted |= _with_pull(args.file, wanted)
-    plan = _plan(args, context, wanted)
+    listed = context.client.programs.list().programs
+    running = {row.name: row.program for row in listed if row.program is not None}
+    expected = {name: basis_of(running.get(name)) for name in (*running, *wanted)} | {
+        **(bases or {})
+    }
+    for name, fields in wanted.items():
+        fields["expected"] = expected[name]
+    plan = _plan(args, context, wanted, running)
     if built is not None:  # a project says nothing about other programs, and takes no --prune
         plan = replace(plan, kept=[])
     changes = [step.name for step in plan.programs if step.outcome != "unchanged"]
@@ -116,7 +126,8 @@ def apply_tables(
         if "blobs" in fields and name not in changes:
             send_again(context, name, fields["blobs"])
     numbers = {step.name: step.number for step in plan.programs}
-    numbers |= _change(context, [wanted[name] for name in changes], plan.removed)
+    removed = {name: expected[name] for name in plan.removed}
+    numbers |= _change(context, [wanted[name] for name in changes], removed)
     listed = call_with_retry(context, context.client.programs.list).programs
     down = [row.name for row in listed if _is_down(row, numbers.get(row.name, 0))]
     waited_for = [name for name in wanted if name in changes or name in down]
@@ -158,29 +169,51 @@ def _is_down(row: ProgramRow, number: int) -> bool:
     return not is_up or (row.rollout is not None and row.rollout.state in views.UNFINISHED)
 
 
-def _change(context: Context, wanted: list[dict[str, Any]], removed: list[str]) -> dict[str, int]:
-    """Declare and remove these programs. If the daemon fails meanwhile, a note names those that
-    are missing. Returns the number of each declaration. Errors: as `Client.call`."""
+def _change(
+    context: Context, wanted: list[dict[str, Any]], bases: dict[str, PlanBasis]
+) -> dict[str, int]:
+    """Declare these programs, and remove those of `bases`. If the daemon fails meanwhile, a note
+    names those that are missing. Returns the number of each declaration. Errors: as `Client.call`.
+    """
     from muster.client.errors import Forbidden
     from muster.scheduler.commands import retries
     from muster_protocol.programs.pools import queue_name
 
     numbers = {}
-    queues = {queue_name(name) for name in removed}
-    removed = sorted(removed, key=lambda name: name not in queues)  # a pool takes its queue along
+    queues = {queue_name(name) for name in bases}
+    removed = sorted(bases, key=lambda name: name not in queues)  # a pool takes its queue along
     missing = [fields["name"] for fields in wanted] + removed
     try:
+        if len(missing) > 1:
+            _check_plan(context, wanted, bases)
         for fields in wanted:
             numbers[missing[0]] = retries.put(context, replace=True, **fields).number
             del missing[0]
         for name in removed:
-            retries.end(context, "programs.remove", name)
+            retries.end(context, "programs.remove", name, bases[name])
             del missing[0]
     except MusterError as error:
         advice = "" if isinstance(error, Forbidden) else "; repeat this command"
         context.terminal.note(f"not changed yet: {', '.join(missing)}{advice}")
         raise
     return numbers
+
+
+def _check_plan(
+    context: Context, wanted: list[dict[str, Any]], removed: dict[str, PlanBasis]
+) -> None:
+    """The daemon checks each change by itself. This keeps a plan that has become stale during the
+    question from being carried out in part. Errors: Conflict."""
+    from muster.scheduler.commands import retries
+    from muster.scheduler.commands.waiting import call_with_retry
+
+    listed = call_with_retry(context, context.client.programs.list).programs
+    present = {row.name: row.program for row in listed}
+    for fields in wanted:
+        if fields["expected"] != basis_of(present.get(fields["name"])):
+            retries.put(context, replace=True, dry_run=True, **fields)  # it may be as wanted now
+    for name, expected in removed.items():
+        retries.check_unchanged(name, expected, present.get(name))
 
 
 def _wait(
@@ -284,7 +317,10 @@ def _declared(
 
 
 def _plan(
-    args: argparse.Namespace, context: Context, wanted: dict[str, dict[str, Any]]
+    args: argparse.Namespace,
+    context: Context,
+    wanted: dict[str, dict[str, Any]],
+    running: dict[str, Program],
 ) -> ApplyResult:
     """Plan the changes, and check that the cluster can have all these programs together. Errors:
     UsageError if it refuses one."""
@@ -296,8 +332,6 @@ def _plan(
     from muster_protocol.programs.postgres.declaration import is_database, is_database_address
     from muster_protocol.programs.routes import check_names, lost_lists
 
-    listed = context.client.programs.list().programs
-    running = {row.name: row.program for row in listed if row.program is not None}
     _check_count(args.file, len(running.keys() | wanted.keys()))
     others = [name for name in running if name not in wanted]
     if _route_names(fields["program"] for fields in wanted.values()):  # these need the ingress

@@ -11,10 +11,14 @@ from typing import TYPE_CHECKING, Any
 
 from muster.client.errors import Conflict, NotFound
 from muster.control.cli.failover import repeated
+from muster_protocol.base import features
+from muster_protocol.errors import Refused
+from muster_protocol.programs.plans import PlanBasis, check_basis
 
 if TYPE_CHECKING:
     from muster.control.cli.context import Context
     from muster_protocol.control.programs import PutResult
+    from muster_protocol.programs.records import Program
 
 
 def put(context: Context, *, replace: bool, restart: bool = False, **fields: Any) -> PutResult:
@@ -40,7 +44,36 @@ def with_pull(fields: dict[str, Any]) -> dict[str, Any]:
     return {**fields, "pull": os.urandom(8).hex()}
 
 
-def _put(context: Context, *, replace: bool, restart: bool, **fields: Any) -> PutResult:
+def expecting(context: Context, name: str, expected: PlanBasis | None) -> dict[str, Any]:
+    """The parameters by which a daemon refuses a stale plan. One of an earlier release lacks them,
+    so the program is read once more instead. Errors: Conflict."""
+    if expected is None:
+        return {}
+    if context.client.server is None:  # its connection has broken
+        context.requests.status()
+    if (server := context.client.server) and features.CHECKED_PLANS.in_control(server.minor):
+        return {"expected": expected}
+    rows = context.client.programs.list().programs
+    check_unchanged(name, expected, next((x.program for x in rows if x.name == name), None))
+    return {}
+
+
+def check_unchanged(name: str, expected: PlanBasis, program: Program | None) -> None:
+    """Errors: Conflict, as from a daemon."""
+    try:
+        check_basis(name, expected, program)
+    except Refused as error:
+        raise Conflict(str(error)) from error
+
+
+def _put(
+    context: Context,
+    *,
+    replace: bool,
+    restart: bool,
+    expected: PlanBasis | None = None,
+    **fields: Any,
+) -> PutResult:
     is_first = True
 
     def attempt() -> PutResult:
@@ -49,11 +82,12 @@ def _put(context: Context, *, replace: bool, restart: bool, **fields: Any) -> Pu
         is_first = False
         result: PutResult
         try:
-            result = context.requests.programs_put(replace=replace, restart=restart, **fields)
+            given = fields | expecting(context, fields["name"], expected)
+            result = context.requests.programs_put(replace=replace, restart=restart, **given)
         except Conflict:
-            if not may_be_stored:
+            if not (may_be_stored or expected):
                 raise
-            result = context.requests.programs_put(replace=True, dry_run=True, **fields)
+            result = context.requests.programs_put(replace=True, **fields | {"dry_run": True})
             if result.outcome != "unchanged":  # the program is somebody else's
                 raise
         return result
@@ -61,10 +95,8 @@ def _put(context: Context, *, replace: bool, restart: bool, **fields: Any) -> Pu
     return attempt() if restart and fields["program"].task.once else repeated(context, attempt)
 
 
-def end(context: Context, method: str, name: str) -> None:
-    """Stop or remove a program."""
-    programs = context.client.programs
-    send = {"programs.stop": programs.stop, "programs.remove": programs.remove}[method]
+def end(context: Context, method: str, name: str, expected: PlanBasis | None = None) -> None:
+    """Stop or remove a program. `expected`: only for a removal."""
     is_first = True
 
     def attempt() -> None:
@@ -72,7 +104,10 @@ def end(context: Context, method: str, name: str) -> None:
         may_be_removed = not is_first and method == "programs.remove"
         is_first = False
         try:
-            send(name)
+            if method == "programs.stop":
+                context.client.programs.stop(name)
+            else:
+                context.requests.programs_remove(name=name, **expecting(context, name, expected))
         except NotFound:
             if not may_be_removed:
                 raise

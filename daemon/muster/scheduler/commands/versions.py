@@ -173,9 +173,11 @@ def _rollback_arguments(parser: Parser) -> None:
 
 
 def _rollback(args: argparse.Namespace, context: Context) -> int:
+    from muster.scheduler.commands.retries import expecting
     from muster.scheduler.commands.run import await_start
     from muster.scheduler.commands.verdicts import until_up
     from muster.scheduler.commands.waiting import call_with_retry
+    from muster_protocol.programs.plans import basis_of
 
     name = args.name
     if args.to == 0:
@@ -187,7 +189,10 @@ def _rollback(args: argparse.Namespace, context: Context) -> int:
     if target is None:
         return Exit.FAILED
     timeout_s = ROLLBACK_TIMEOUT_S + (program.task.stop_within_s if program is not None else 0.0)
-    result = context.requests.with_timeout(timeout_s).programs_rollback(name=name, to=target)
+    expected = expecting(context, name, basis_of(program) if program is not None else None)
+    result = context.requests.with_timeout(timeout_s).programs_rollback(
+        name=name, to=target, **expected
+    )
     if not args.detach:
         rows = call_with_retry(context, context.client.programs.list, name).programs
         restored = rows[0].program if rows else None

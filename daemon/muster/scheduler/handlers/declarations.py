@@ -48,6 +48,7 @@ from muster_protocol.programs.artifacts import blobs_of
 from muster_protocol.programs.dependencies import stored_files, with_digests
 from muster_protocol.programs.host_ports import published_ports
 from muster_protocol.programs.images import containers
+from muster_protocol.programs.plans import check_basis
 from muster_protocol.programs.records import (
     CLUSTER,
     CODE,
@@ -120,6 +121,8 @@ class DeclarationHandlers(LeaderHandlers):
             after = self._next_record(versions, updated, records, params, same_secrets)
             after = _stopped(before, after, has_new_files) if params.stays_stopped else after
             result = _put_result(name, versions, after, has_new_files=has_new_files)
+            # What changes nothing is never stale: several hosts may apply one file at once.
+            check_basis(name, params.expected if after != before else None, before)
             declaration = None
             if before is None or result.changes:
                 check_fallbacks(caller, after, await versions.fallbacks(after))
@@ -418,6 +421,7 @@ class DeclarationHandlers(LeaderHandlers):
             program = await versions.read()
             if program is None:
                 raise no_program(name)
+            check_basis(name, params.expected, program)
             retained = await versions.retained()
             target = _target(versions, program, params)
             earlier = await agents.with_state(
@@ -428,7 +432,9 @@ class DeclarationHandlers(LeaderHandlers):
                     _refuse_unproven(versions, name, earlier)
                 earlier = await self._permitted_rollback(caller, program, earlier)
                 self._audit.command(caller, "rollback", {"agent": name})
-                message = await agents.roll_back(self._node, records, name, earlier)
+                message = await agents.roll_back(
+                    self._node, records, name, earlier, params.expected
+                )
                 await self._note_rollback(versions, caller)
                 break
             if target is None:

@@ -51,6 +51,7 @@ from muster_protocol.programs.exchange import Phase
 from muster_protocol.programs.history import history_key
 from muster_protocol.programs.last_lines import lines_key
 from muster_protocol.programs.member_jobs import job_key
+from muster_protocol.programs.plans import check_basis
 from muster_protocol.programs.pools import is_pool_queue, queue_name
 from muster_protocol.programs.postgres.declaration import address_name, is_database_address
 from muster_protocol.programs.reasons import Code, code_of
@@ -283,16 +284,18 @@ class ProgramHandlers(LeaderHandlers):
             if after == before or await records.write(key, value, expected=revision):
                 return DoneResult(message=f"{name} {command}s")
 
-    async def programs_remove(self, params: p.ProgramParams, caller: Caller) -> DoneResult:
+    async def programs_remove(self, params: p.RemoveParams, caller: Caller) -> DoneResult:
         name = params.name
         records = StoredRecords(self._node)
+        if params.expected is not None and (program := (await _read(records, name))[1]):
+            check_basis(name, params.expected, program)  # before its companions go
         _, queue = await _read(records, queue_name(name))
         if queue is not None and is_pool_queue(queue.task):  # first, so that a retry finds the pool
-            await self.programs_remove(replace(params, name=queue_name(name)), caller)
+            await self.programs_remove(p.RemoveParams(name=queue_name(name)), caller)
         for companion in await self._companions(params):
-            await self.programs_remove(companion, caller)
+            await self.programs_remove(p.RemoveParams(name=companion.name), caller)
         if is_database_address((await _read(records, address_name(name)))[1]):
-            await self.programs_remove(replace(params, name=address_name(name)), caller)
+            await self.programs_remove(p.RemoveParams(name=address_name(name)), caller)
         self._audit.command(caller, "rm", {"program": name})
         versions = Versions(self._node, records, name)
         retained = await versions.retained()
@@ -302,7 +305,7 @@ class ProgramHandlers(LeaderHandlers):
             return await self._remove_at_once(records, name, versions, retained)
         code = {digest: None for each in retained for digest in stored_files(each.task)}
         restoring = await records.read(RESTORING + name)
-        message = await stored_tasks.remove(self._node, name, tuple(code))
+        message = await stored_tasks.remove(self._node, name, tuple(code), params.expected)
         if restoring is not None:
             await records.write(restoring.key, None, expected=restoring.revision)
         if not message:

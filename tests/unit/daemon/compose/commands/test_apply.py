@@ -12,7 +12,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from muster.compose import short_names
+from muster.compose import deployment, short_names
 from muster_protocol.access.rights import rights_of
 from muster_protocol.errors import Refused
 from muster_protocol.programs.records import (
@@ -162,6 +162,24 @@ def test_a_later_file_overrides_builds_and_options(project):
 def test_a_mistake_is_refused_before_any_build(project, service, option, reason):
     assert re.search(reason, project.apply(f"services: {{web: {{{service}}}}}", option, code=2))
     assert not (project.engine / "builds").exists()
+
+
+def test_a_change_of_settings_does_not_undo_a_release_that_came_before_its_plan(
+    project, monkeypatch
+):
+    text = "services: {web: {build: ., environment: {LEVEL: info}}}"
+    project.apply(text, "--build", "--yes")
+    keep_images = deployment._keep_images
+
+    def release(*args):
+        keep_images(*args)
+        fake_docker(project.engine, saved_image([b"base", b"new code"]))
+        project.apply(text, "--build", "--yes")
+
+    monkeypatch.setattr(deployment, "_keep_images", release)
+    output = project.apply(text.replace("info", "debug"), "--yes", code=8)
+    assert "orders went from version 1 to 2" in output
+    assert project.stored().number == 2
 
 
 def test_a_failed_build_changes_nothing(project):

@@ -30,7 +30,7 @@ from muster_protocol.programs.records import (
     Task,
 )
 from testkit.commandline import Outcome, muster
-from testkit.fake_daemon import FakeDaemon
+from testkit.fake_daemon import FakeDaemon, hello
 
 Muster = Callable[..., Outcome]
 
@@ -187,6 +187,7 @@ def test_a_version_that_was_replaced_on_trial_has_no_verdict(
 def test_an_agent_is_rolled_back_by_a_daemon_without_a_history(
     at: Muster, daemon: FakeDaemon
 ) -> None:
+    daemon.greeting = hello(minor=2)
     daemon.answers("programs.list", listed(Task(agent=AgentCode(module="shop"))))
     assert at("rollback", "shop").code == 0
     assert at("rollback", "shop", "--to", "1").code == 1

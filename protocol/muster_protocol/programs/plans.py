@@ -1,0 +1,46 @@
+"""A change that was planned against one declaration must not replace another.
+
+A command reads a program, and later changes it: after a build, an upload or the user's answer. Its
+request names what it has read, and the daemon compares that with the record which its transaction
+replaces. The record's revision would not do: the leader also writes it, to pin an image.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from muster_protocol.errors import Refused
+from muster_protocol.programs.records import Program
+from muster_protocol.types import UInt
+
+
+class PlanBasis(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """These fields of a `Program`. The defaults mean that there is none. `version` tells a removed
+    program from a later one with the same name."""
+
+    number: UInt = 0
+    version: UInt = 0
+    is_wanted: bool = False
+
+
+def basis_of(program: Program | None) -> PlanBasis:
+    if program is None:
+        return PlanBasis()
+    return PlanBasis(program.number, program.version, program.is_wanted)
+
+
+def check_basis(name: str, expected: PlanBasis | None, program: Program | None) -> None:
+    """Errors: Refused if the program is no longer the expected one. None expects any."""
+    if expected is None or expected == basis_of(program):
+        return
+    if program is None:
+        what = "was removed"
+    elif not expected.number:
+        what = "was created"
+    elif program.number != expected.number:
+        what = f"went from version {expected.number} to {program.number}"
+    else:
+        what = "was restarted or declared again" if program.is_wanted else "was stopped"
+    raise Refused(
+        "conflict", f"{name} {what} while this command ran, and stays so: repeat the command"
+    )
