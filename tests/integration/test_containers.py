@@ -181,6 +181,32 @@ def test_a_container_has_the_surroundings_of_its_program(
     wait_for(lambda: not podman.known(), WAIT_TIMEOUT_S, "Podman forgets the container")
 
 
+@pytest.mark.parametrize(
+    ("network", "declared", "slot", "expected"),
+    [
+        ("none", "", "0", "shop"),
+        ("none", "", "2", "shop-2"),
+        ("none", "", "e" * 32, "shop-n1"),
+        ("none", "mine", "0", "mine"),
+        ("host", "shop", "0", "shop"),
+        ("host", "", "0", os.uname().nodename),
+    ],
+    ids=["single", "replica", "everywhere", "declared", "host with data", "host"],
+)
+def test_a_container_has_the_same_hostname_at_each_start(
+    worker: Worker, network: str, declared: str, slot: str, expected: str
+) -> None:
+    container = Container(image=IMAGE, network=network, hostname=declared)
+    text = "name=$(busybox hostname); echo is $name; busybox grep -qw $name /etc/hosts"
+    task = Task(command=("sh", "-c", text), container=container)
+    leader = worker.lead()
+    for epoch in (7, 8):
+        leader.order(RunInstance("shop", slot, epoch, 1, task))
+        ended = leader.state(epoch, Phase.ENDED)
+        assert ended.code == 0 or expected == os.uname().nodename
+    assert [x for x in worker.output("shop") if x.startswith("is ")] == [f"is {expected}"] * 2
+
+
 def test_any_user_of_a_container_reads_an_artifact_and_not_even_root_writes(worker: Worker) -> None:
     digest = "a" * 64
     fetched = BlobDirectory(worker.config.with_name("worker-environments"), 0, digest, "shop")

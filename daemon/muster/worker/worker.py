@@ -263,7 +263,9 @@ class Worker:
             clock=self.clock,
             logger=self.logger,
         )
-        networks = Networks(self._podman, self._firewall, hosts_files=runtime / "hosts")
+        networks = Networks(
+            self._podman, self._firewall, hosts_files=runtime / "hosts", node=self.commands.node
+        )
         self.containers = Containers(self.commands, self._podman, lookups, networks)
         self._podman_rules = PodmanRules(
             self._podman, self._firewall, clock=self.clock, logger=self.logger

@@ -31,6 +31,8 @@ from muster.worker.containers.mounts import (
 )
 from muster.worker.containers.networks import Networks
 from muster.worker.containers.options import (
+    hostname_of,
+    hostname_options,
     image_of,
     run_arguments,
     split_variables,
@@ -248,6 +250,7 @@ class Containers:
                 *([f"--volume={secrets}:{SECRETS}:ro,U"] if secrets else []),
                 *([f"--volume={token}:{TOKEN_MOUNT}:ro,U"] if token else []),
                 *([f"--volume={socket.parent}:{SOCKET_MOUNT}:ro"] if token else []),
+                *hostname_options(container, hostname_of(run, run.task, self._commands.node)),
                 *routed_ports(container, self.host_address),
                 *more,
             ]

@@ -24,9 +24,10 @@ from pathlib import Path
 from typing import Final
 
 import trio
+from msgspec.structs import replace
 
 from muster.worker.containers.hosts_file import own_hosts_file
-from muster.worker.containers.options import container_name
+from muster.worker.containers.options import container_name, hostname_of
 from muster.worker.containers.podman import Podman, last_line
 from muster.worker.firewall_rules import Bridge
 from muster.worker.host.firewall import Firewall
@@ -59,10 +60,11 @@ LOW_PORTS: Final = "--sysctl=net.ipv4.ip_unprivileged_port_start=0"
 class Networks:
     """The networks of this host's groups."""
 
-    def __init__(self, podman: Podman, firewall: Firewall, *, hosts_files: Path) -> None:
+    def __init__(self, podman: Podman, firewall: Firewall, *, hosts_files: Path, node: str) -> None:
         """`hosts_files`: a directory in memory."""
         self._firewall = firewall
         self._hosts_files = hosts_files
+        self._node = node
         self._podman = podman
         self._numbers = itertools.count(1)
         self._bridges: dict[int, Bridge] = {}
@@ -98,9 +100,10 @@ class Networks:
         try:
             subnet, bridge = await self._create(name, run.name)
             self._bridges[run.epoch] = Bridge(bridge, (subnet,), has_dns=True)
-            hosts_file = self._write_hosts_file(run.task, name, subnet)
+            group = with_hostnames_as_aliases(run, self._node)
+            hosts_file = self._write_hosts_file(group, name, subnet)
             async with self._firewall.isolating(bridge):
-                yield member_options(run.task, name, subnet, hosts_file)
+                yield member_options(group, name, subnet, hosts_file)
         finally:
             self._bridges.pop(run.epoch, None)
             (self._hosts_files / name).unlink(missing_ok=True)
@@ -142,6 +145,21 @@ class Networks:
         for member in run.task.member_names:
             await self._podman.removed(container_name(run.name, run.slot, member))
         await trio.to_thread.run_sync(remove_networks, f"label={LABEL}", f"name=^{name}$")
+
+
+def with_hostnames_as_aliases(run: RunInstance, node: str) -> Task:
+    """A program may announce its default hostname to the others, so that has to resolve, too."""
+    group = run.task
+    pairs = zip(group.member_names, group.members, strict=True)
+    taken = {name.lower() for pair in pairs for name in _names(*pair)}
+    members = []
+    for member in group.members:
+        container, hostname = member.container, hostname_of(run, member, node)
+        if container is not None and not container.hostname and hostname.lower() not in taken:
+            taken.add(hostname.lower())
+            container = replace(container, aliases=(*container.aliases, hostname))
+        members.append(replace(member, container=container))
+    return replace(group, members=tuple(members))
 
 
 def member_options(

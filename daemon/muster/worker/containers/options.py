@@ -14,10 +14,12 @@ from muster.worker.host.blob_files import PUSHED
 from muster.worker.host.cgroups import CPU_PERIOD_US, CPU_QUOTA_US_MIN
 from muster.worker.host.gpus import cdi_devices
 from muster.worker.instances import not_allowed
+from muster_protocol.programs.exchange import RunInstance
+from muster_protocol.programs.hostnames import default_hostname
 from muster_protocol.programs.images import reference
 from muster_protocol.programs.options import ROWS
 from muster_protocol.programs.privileges import privileges
-from muster_protocol.programs.records import Container, Program, Task
+from muster_protocol.programs.records import REPLICAS_MAX, Container, Program, Task
 
 CPUS_MIN: Final = CPU_QUOTA_US_MIN / CPU_PERIOD_US
 
@@ -42,6 +44,20 @@ def run_arguments(task: Task) -> tuple[str, ...]:
         for each in (value if isinstance(value, tuple) else (value,))
     )
     return (*options, image_of(container), *task.command)
+
+
+def hostname_of(run: RunInstance, member: Task, node: str) -> str:
+    """The default for a container of this instance. A slot is a number, or the id of `node`."""
+    is_number = len(run.slot) <= len(str(REPLICAS_MAX))
+    return default_hostname(member.name or run.name, run.slot if is_number else node)
+
+
+def hostname_options(container: Container, default: str) -> tuple[str, ...]:
+    """Podman lists a hostname in /etc/hosts, except in the network of the host."""
+    if container.network == "host":
+        return (f"--add-host={default}:127.0.0.1",) if container.hostname == default else ()
+    # A host's containers.conf may share its name with all containers.
+    return () if container.hostname else ("--uts=private", f"--hostname={default}")
 
 
 def image_of(container: Container) -> str:

@@ -6,9 +6,10 @@ from ipaddress import IPv4Network
 
 import pytest
 
-from muster.worker.containers.networks import member_options
+from muster.worker.containers.networks import member_options, with_hostnames_as_aliases
 from muster.worker.instances import CannotStart
 from muster.worker.network_removal import is_rule_of
+from muster_protocol.programs.exchange import RunInstance
 from muster_protocol.programs.records import Container, Task
 
 DB = Task(name="db", container=Container(image="db", aliases=("store",), hostname="db"))
@@ -30,6 +31,15 @@ def test_each_container_has_a_fixed_address_and_a_command_has_none() -> None:
 def test_a_member_with_its_own_network_does_not_join() -> None:
     member = Task(name="agent", container=Container(image="agent", network="host"))
     assert member_options(Task(members=(member,)), "net", SUBNET) == [()]
+
+
+@pytest.mark.parametrize(("slot", "names"), [("0", ["a_b", "a-b"]), ("1", ["a_b", "a-b-1"])])
+def test_the_other_members_resolve_a_default_hostname(slot: str, names: list[str]) -> None:
+    group = Task(members=(Task(name="a_b", container=Container(image="a")), DB))
+    aliased = with_hostnames_as_aliases(RunInstance("shop", slot, 1, 1, group), "n1")
+    assert aliased.members[1] == DB
+    hosts = [each for each in member_options(aliased, "net", SUBNET)[1] if "10.89.1.2" in each]
+    assert hosts == [f"--add-host={name}:10.89.1.2" for name in names]
 
 
 def test_a_subnet_may_be_too_small() -> None:
