@@ -9,30 +9,31 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from muster.client.errors import Unsupported
 from muster.compose.builds import Build, for_platform, run_build
+from muster.compose.folders import Deployed
 from muster.compose.project import load
 from muster.compose.report import Report, TooLarge
 from muster.compose.stack import Stack, stack_of
 from muster.compose.stack_file import ALWAYS
 from muster.control.cli.context import Context
+from muster.scheduler.commands.apply import PreparedProject
+from muster.scheduler.commands.emptied_folders import earlier_tasks
 from muster.scheduler.commands.images.engines import NotInstalled, engines, find_image
 from muster.scheduler.commands.images.local_image import LocalImage
 from muster.scheduler.commands.uploads import stored_image_entry
 from muster.scheduler.commands.waiting import call_with_retry
 from muster_protocol.control.programs import HostRow
 from muster_protocol.errors import UsageError
+from muster_protocol.programs.folders import MountPoint, mounted_folders
 from muster_protocol.programs.images import pushed_containers, pushed_images
-from muster_protocol.programs.plans import PlanBasis, basis_of
+from muster_protocol.programs.plans import basis_of
 from muster_protocol.programs.records import Program, Task
-from muster_protocol.programs.rules.paths import mounts_of
 from muster_protocol.scheduler.placement import mismatch
 
 
-def prepared(
-    args: argparse.Namespace, context: Context
-) -> tuple[dict[str, Any], dict[str, LocalImage], dict[str, PlanBasis]]:
-    """The table of the group, the images that were built for it, and the deployed program on which
-    both are based. Errors: MusterError."""
+def prepared(args: argparse.Namespace, context: Context) -> tuple[dict[str, Any], PreparedProject]:
+    """The table of the group, and what it refers to. Errors: MusterError."""
     if args.prune:
         raise UsageError("--prune would remove all programs but this project: use muster rm")
     if not os.path.isfile(args.file):
@@ -40,6 +41,9 @@ def prepared(
     report = Report()
     try:
         project = load([args.file, *args.overrides], args.env_file, context.environ, report)
+        listed = call_with_retry(context, context.client.programs.list)
+        program = next((row.program for row in listed.programs if row.name == project.name), None)
+        deployed = program.task if program is not None else Task()
         project = replace(project, keeps_secrets=args.keep_secrets)
         stack = stack_of(
             project,
@@ -49,14 +53,12 @@ def prepared(
             data=None,
             profiles=args.profile,
             builds=True,
+            deployed=_deployed_folders(context, project.name, program),
         )
     except TooLarge as error:
         raise UsageError(f"{args.file}: {error}") from error
     if args.build and not stack.builds:
         raise UsageError(f"--build has no effect: no service of {args.file} has a `build` to push")
-    listed = call_with_retry(context, context.client.programs.list)
-    program = next((row.program for row in listed.programs if row.name == stack.name), None)
-    deployed = program.task if program is not None else Task()
     _check_mounts(stack, deployed, report)
     if not args.build:
         _keep_images(stack, deployed, context, report)
@@ -65,19 +67,31 @@ def prepared(
         context.terminal.note(note)
     architecture = _architecture(stack.program, listed.hosts, deployed)
     built = _built(stack, architecture, context) if args.build else {}
-    return {stack.name: stack.table}, built, {stack.name: basis_of(program)}
+    return {stack.name: stack.table}, PreparedProject(built, project.variables, basis_of(program))
+
+
+def _deployed_folders(context: Context, name: str, program: Program | None) -> Deployed:
+    if program is not None:
+        tasks = [program.task, *earlier_tasks(context, name)] if program.task.data else []
+        return Deployed([mounted_folders(each) for each in tasks])
+    try:
+        left = context.requests.programs_removed_folders(name=name).folders
+    except Unsupported:  # the daemon is of an earlier release
+        return Deployed()
+    versions = [] if left is None else [{MountPoint(x, at): folder for x, at, folder in left}]
+    return Deployed(versions, is_removed=left != ())
 
 
 def _check_mounts(stack: Stack, deployed: Task, report: Report) -> None:
     """An empty folder of the volume would hide the image's files, as with the usual `.:/app`."""
     if "data-from" in stack.table and not deployed.data:
         return  # the user has copied them
-    in_use = {source for member in deployed.members for source in mounts_of(member).values()}
-    for path, (service, source) in stack.to_copy.items():
-        if path not in in_use:
-            how = "COPY code into the image and drop the mount; for data, use a named volume"
-            reason = f"the hosts lack the files of {source}, so it would be empty there: {how}"
-            report.refuse(f"{service}: volumes", reason)
+    for service, source, could_travel in stack.to_copy.values():
+        how = "COPY code into the image and drop the mount; for data, use a named volume"
+        if could_travel:
+            how = f"if the service only reads them, add :ro, and they are sent along. Or else {how}"
+        reason = f"the hosts lack the files of {source}, so it would be empty there: {how}"
+        report.refuse(f"{service}: volumes", reason)
 
 
 def _keep_images(stack: Stack, deployed: Task, context: Context, report: Report) -> None:
@@ -90,7 +104,10 @@ def _keep_images(stack: Stack, deployed: Task, context: Context, report: Report)
                 member["stored-image"] = stored_image_entry(image)
                 report.ask("it keeps its deployed image: --build makes a new one", member["name"])
             else:
-                report.refuse(member["name"], f"the cluster lacks {member['image']}: add --build")
+                how = "add --build"
+                if member["name"] in stack.pullable:
+                    how += "; or to pull it from its registry, write `push: false` under x-muster"
+                report.refuse(member["name"], f"the cluster lacks {member['image']}: {how}")
         elif member.get("push") and (image := known.get(member["image"])):
             try:
                 find_image(member["image"], context.environ)

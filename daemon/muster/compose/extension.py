@@ -63,6 +63,8 @@ def extend(table: dict[str, Any], options: Mapping[str, Any]) -> None:
             table.pop(key, None)
         elif key not in table or key == "data" or KINDS[option.kind].action == "store":
             table[key] = value
+        elif key == "inline-file":
+            table[key] = [*table[key], *values.sequence(value)]
         elif isinstance(value, dict) or isinstance(table[key], dict):
             table[key] = _by_name(table[key]) | _by_name(value)
         else:

@@ -26,13 +26,18 @@ class Mount(msgspec.Struct, frozen=True):
     options: tuple[str, ...] = ()
     is_of_host: bool = False
     """Its source was written as an absolute path."""
+    written: str = ""
+    """The source of a bind mount in a form that is the same on each machine: relative to the
+    project's directory, or to ~."""
 
 
 class Paths(msgspec.Struct, frozen=True):
-    """Where the relative paths of a file begin, and those with ~."""
+    """Where the relative paths of a file begin, and those with ~. `project`: the directory of
+    the project, which differs from `directory` for an included file."""
 
     directory: str
     home: str
+    project: str = "/"
 
     def absolute(self, value: Any) -> str:
         path = values.text(value)
@@ -43,6 +48,14 @@ class Paths(msgspec.Struct, frozen=True):
                 raise UsageError(f"{path}: HOME is not set")
             path = f"{self.home}/{path[1:]}"
         return os.path.normpath(os.path.join(self.directory, path))
+
+    def written(self, path: str) -> str:
+        """A source in a form that does not depend on where the project is."""
+        if path.startswith("~"):
+            return f"~/{os.path.normpath(f'./{path[1:]}')}"
+        if path.startswith("/"):
+            return os.path.relpath(path, self.project)
+        return os.path.normpath(f"{os.path.relpath(self.directory, self.project)}/{path}")
 
 
 def shown_path(path: str, directory: str) -> str:
@@ -63,6 +76,7 @@ def mount(value: Any, paths: Paths) -> Mount:
         posixpath.normpath(target),
         tuple(option for option in options if option not in NO_EFFECT),
         is_of_host=source.startswith("/"),
+        written=paths.written(source) if kind == "bind" else "",
     )
 
 

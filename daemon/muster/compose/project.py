@@ -59,7 +59,7 @@ def load(
     read = [(file, document) for file in files for document in documents(file, report)]
     name = _name([document for _, document in read], directory, variables, report)
     variables["COMPOSE_PROJECT_NAME"] = name
-    loader = _Loader(Paths(directory, environ.get("HOME", "")), variables, report, ())
+    loader = _Loader(Paths(directory, environ.get("HOME", ""), directory), variables, report, ())
     model = loader.model(read)
     extension = model.pop(EXTENSION)
     return Project(name, directory, files, variables, model, extension)
@@ -170,7 +170,8 @@ class _Loader:
             raise UsageError(f"includes are nested more than {INCLUDE_DEPTH_MAX} deep")
         directory = self._paths.absolute(given.get("project_directory", os.path.dirname(files[0])))
         variables = _variables(directory, env_files, self._variables, self._report)
-        loader = _Loader(Paths(directory, self._paths.home), variables, self._report, including)
+        paths = msgspec.structs.replace(self._paths, directory=directory)
+        loader = _Loader(paths, variables, self._report, including)
         return loader.model(
             [(file, document) for file in files for document in documents(file, self._report)]
         )

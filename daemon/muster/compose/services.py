@@ -154,7 +154,8 @@ def ports_of(value: Any) -> str:
 class Service:
     """`table` lacks what depends on the other services: mounts, names of ports, and the order.
     `needs`: the conditions of `depends_on`, by service. `links`: pairs of a service and an
-    alias. `secrets`: those of `mounts` that Compose calls so. `options`: its `x-muster`."""
+    alias. `secrets`: those of `mounts` that Compose calls so. `secret_variables`: the variables
+    that hold its other secrets, by path. `options`: its `x-muster`."""
 
     def __init__(
         self, name: str, project: Project, report: Report, *, builds: bool = False
@@ -169,6 +170,7 @@ class Service:
         self.has_healthcheck = False
         self.mounts: list[Mount] = []
         self.secrets: list[Mount] = []
+        self.secret_variables: dict[str, str] = {}
         self.ports: list[str] = []
         self.aliases: list[str] = []
         self.networks = ["default"]
@@ -331,16 +333,40 @@ class Service:
             entry = self._project.model[section].get(source)
             if entry is None:
                 raise UsageError(f"{source} is not among the top-level {section}")
-            if "file" not in entry or not entry.keys().isdisjoint(("external", "template_driver")):
-                raise UsageError(f"{source} is no `file`: write it into one")
+            kinds = ("file", "environment", *(("content",) if section == "configs" else ()))
+            is_external = not entry.keys().isdisjoint(("external", "template_driver"))
+            if is_external or len(entry.keys() & kinds) != 1:
+                raise UsageError(f"{source} needs one of these, and no other: {', '.join(kinds)}")
             is_kept = section == "secrets" and self._project.keeps_secrets
+            if "file" not in entry:
+                self._granted_text(section, os.path.normpath(target), entry, is_kept=is_kept)
+                continue
             if not (is_kept or os.path.exists(entry["file"])):
                 raise UsageError(f"{entry['file']} does not exist")
-            self.mounts.append(Mount("file", entry["file"], os.path.normpath(target), ("ro",)))
+            written = os.path.relpath(entry["file"], self._project.directory)
+            path = os.path.normpath(target)
+            self.mounts.append(Mount("file", entry["file"], path, ("ro",), written=written))
             if section == "secrets":
                 self.secrets.append(self.mounts[-1])
         if section == "configs":
             self._note("`configs` are plain files that each user in the container may read")
+
+    def _granted_text(
+        self, section: str, path: str, entry: dict[str, Any], *, is_kept: bool
+    ) -> None:
+        if "content" in entry:
+            self.add_file(path, values.text(entry["content"]))
+            return
+        variable = values.text(entry["environment"])
+        if not is_kept and variable not in self._project.variables:
+            raise UsageError(f"{path}: the variable {variable} is not set")
+        if section == "secrets":
+            self.secret_variables[path] = variable
+        else:
+            self.add_file(path, self._project.variables[variable])
+
+    def add_file(self, path: str, text: str) -> None:
+        self.table.setdefault("inline-file", []).append({"path": path, "text": text})
 
     def _networks(self, given: dict[str, Any]) -> None:
         self.networks = sorted(given)

@@ -14,6 +14,7 @@ import msgspec
 from muster.compose import values
 from muster.compose.builds import Build
 from muster.compose.extension import EXTENSION, extend, keep_stored_secrets, options_of
+from muster.compose.folders import Deployed
 from muster.compose.order import in_start_order
 from muster.compose.project import Project
 from muster.compose.report import Report
@@ -45,14 +46,16 @@ UNREAD_IMAGE: Final = (("id", "0" * 64), ("architecture", "unknown"), ("layers",
 
 class Stack(msgspec.Struct, frozen=True):
     """`table`: as `muster apply` reads it. `commands`: those that bring the existing data.
-    `builds`: by the names of their images. `to_copy`: as in `Storage`."""
+    `builds`: by the names of their images. `to_copy`: as in `Storage`. `pullable`: the services
+    that name an `image`."""
 
     name: str
     table: dict[str, Any]
     program: Program
     commands: list[str]
     builds: dict[str, Build] = {}
-    to_copy: dict[str, tuple[str, str]] = {}
+    to_copy: dict[str, tuple[str, str, bool]] = {}
+    pullable: tuple[str, ...] = ()
 
 
 def stack_of(
@@ -64,6 +67,7 @@ def stack_of(
     data: str | None,
     profiles: Sequence[str],
     builds: bool = False,
+    deployed: Deployed | None = None,
 ) -> Stack:
     """`data` overrides that of `x-muster`. `builds`: the command can build and push images.
     Errors: UsageError with all refusals; TooLarge."""
@@ -85,8 +89,8 @@ def stack_of(
     _set_aliases(services, report)
     services = in_start_order(services, report)
     _name_ports(services)
-    secret_bytes = sum(place_secrets(service, project.directory, report) for service in services)
-    storage = Storage(project, data, report)
+    secret_bytes = sum(place_secrets(service, project, report) for service in services)
+    storage = Storage(project, data, report, deployed or Deployed())
     storage.place(services, file_bytes_max=_free_bytes(services, data) - secret_bytes)
     for service in services:
         with report.at(f"{service.name}: {EXTENSION}"):
@@ -105,7 +109,8 @@ def stack_of(
     if storage.is_used:
         commands += [f"mkdir -p {shlex.quote(data)}", *storage.commands]
     program = _program(name, table, project, context)
-    return Stack(name, table, program, commands, built, storage.to_copy)
+    pullable = tuple(each for each in enabled if project.model["services"][each].get("image"))
+    return Stack(name, table, program, commands, built, storage.to_copy, pullable)
 
 
 def _share_builds(services: list[Service], report: Report) -> dict[str, Build]:
@@ -231,7 +236,7 @@ def _free_bytes(services: list[Service], data: str) -> int:
 
 def _check_member(service: Service, project: Project, context: Context, report: Report) -> None:
     """By itself, so that the refusal names the service. `stack_of` then checks the whole group."""
-    of_the_group = ("once", "migration", "await-health", "file", "artifact")
+    of_the_group = ("once", "migration", "await-health", "file", "inline-file", "artifact")
     table = {key: value for key, value in service.table.items() if key not in of_the_group}
     table["image"] = table["image"] or "refused"
     try:
@@ -251,7 +256,8 @@ def _program(name: str, table: dict[str, Any], project: Project, context: Contex
         options = from_table(table)
         for each in (options, *options.members):
             if project.keeps_secrets:
-                each.secret = []
+                each.secret, each.secret_variables = [], {}
+            each.variables = project.variables
             if any("=" not in text for text in each.secret):
                 raise UsageError("secret: name the file of each, as NAME=FILE")
             if each.push and each.image:

@@ -41,10 +41,12 @@ def stack_text(stack: Stack, project: Project, notes: list[str]) -> str:
     for member in stack.table["members"]:
         first = {key: member[key] for key in KEY_ORDER if key in member}
         variables = member.get("env", {})
-        others = {key: value for key, value in member.items() if key != "env"}
+        others = {key: value for key, value in member.items() if key not in ("env", "inline-file")}
         lines += ["", f"[[{name}.members]]", *entries(first | others)]
         lines += _route_hint(member.get("port", {}).values())
         lines += [f"env.{line}" for line in entries(variables)]
+        if files := member.get("inline-file"):  # such tables have to come last
+            lines += entries({"inline-file": files}, f"{name}.members")
     text = "\n".join(lines) + "\n"
     assert tomllib.loads(text) == {stack.name: stack.table}  # so the text is what was checked
     return text

@@ -1,12 +1,9 @@
 """Decides where each mount of a project goes.
 
-    a named or anonymous volume            DATA/NAME
-    a file, or a read-only directory       a `file` of the declaration, as long as that has capacity
-    another path in the project            DATA/project/PATH
-    another path that begins with .. or ~  DATA/host/ITS/WHOLE/PATH
-    an absolute path elsewhere             stays if it is read-only, and is refused otherwise
-
-Paths keep their structure, so a mount within another one still shows the same files.
+a named or anonymous volume          a folder of the data directory (`folders`)
+a file, or a read-only directory     a `file` of the declaration, as long as that has capacity
+an absolute path outside the project stays if it is read-only, and is refused otherwise
+any other path                       a folder of the data directory
 """
 
 from __future__ import annotations
@@ -19,13 +16,14 @@ import stat
 from typing import Any, Final
 
 from muster.compose import values
+from muster.compose.folders import Deployed, Folders
 from muster.compose.mounts import Mount, shown_path
 from muster.compose.project import Project
 from muster.compose.report import Report
 from muster.compose.services import Service
 from muster_protocol.errors import UsageError
 from muster_protocol.programs.declare import DECLARATION_BYTES_MAX
-from muster_protocol.programs.rules.paths import is_in, overlap
+from muster_protocol.programs.rules.paths import VOLUME_NAME, is_in, overlap
 
 ENGINE_SOCKET: Final = re.compile(r".*/(docker|podman|containerd)\.sock")
 DATABASE: Final = re.compile(
@@ -38,24 +36,32 @@ FILE_COST: Final = 64
 class Storage:
     """`commands`: those that bring the existing data into the directory `data`. `is_used`: a member
     mounts something of it. `to_copy`: the paths in it that lack files which the project has, each
-    with its service and its source."""
+    with its service, its source, and whether it could travel if it were read-only."""
 
-    def __init__(self, project: Project, data: str, report: Report) -> None:
+    def __init__(self, project: Project, data: str, report: Report, deployed: Deployed) -> None:
         self.data = data
         self.commands: dict[str, None] = {}
         self.is_used = False
-        self.to_copy: dict[str, tuple[str, str]] = {}
+        self.to_copy: dict[str, tuple[str, str, bool]] = {}
         self._project = project
         self._report = report
         self._too_large: set[str] = set()
         """The sources that only their size keeps out of the declaration."""
-        self._folders = set(project.model["volumes"])
-        self._of_project = self._new_folder("project")
-        self._of_host = self._new_folder("host")
+        self._file_bytes_left = 0
+        self._folders = Folders(project, deployed)
 
     def place(self, services: list[Service], *, file_bytes_max: int) -> None:
         """Add `volume`, `file` and `tmpfs` to the tables of the services."""
         files = self._travelling(services, file_bytes_max)
+        mounts = [(service.name, mount) for service in services for mount in service.mounts]
+        self._report.spend(16 * len(mounts) ** 2)
+        self._folders.choose(
+            [
+                (name, x)
+                for name, x in mounts
+                if x.source and not (self._stays(x) or x.source in files)
+            ]
+        )
         for service in services:
             for mount in service.mounts:
                 with self._report.at(f"{service.name}: volumes"):
@@ -65,12 +71,6 @@ class Storage:
             if DATABASE.fullmatch(service.table["image"]) and not has_data:
                 reason = "this database has no volume, so each restart loses its data: add one"
                 self._report.ask(reason, service.name)
-
-    def _new_folder(self, name: str) -> str:
-        while name in self._folders:
-            name += "_"
-        self._folders.add(name)
-        return name
 
     def _stays(self, mount: Mount) -> bool:
         is_elsewhere = not is_in(mount.source, self._project.directory)
@@ -104,6 +104,7 @@ class Storage:
                 chosen.add(source)
             elif costs[source] < math.inf:
                 self._too_large.add(source)
+        self._file_bytes_left = bytes_max - int(sum(costs[source] for source in sorted(chosen)))
         return chosen
 
     def _entry(self, service: str, mount: Mount, files: set[str]) -> tuple[str, str]:
@@ -131,12 +132,16 @@ class Storage:
 
     def _volume(self, service: str, mount: Mount) -> str:
         self.is_used = True
-        folder = mount.source
-        if folder:
-            name = shlex.quote(self._docker_name(folder))
+        if mount.source:
+            name = shlex.quote(self._docker_name(mount.source))
+            folder = self._folder(service, mount)
+            if not VOLUME_NAME.fullmatch(folder):
+                raise UsageError(
+                    f"{folder!r} is no name of a volume: use letters, digits, and . _ -"
+                )
             source = f"\"$(docker volume inspect -f '{{{{.Mountpoint}}}}' {name})\""
         else:
-            folder = self._new_folder(re.sub(r"[^A-Za-z0-9_.-]", "-", service + mount.target))
+            folder = self._folders.new(re.sub(r"[^A-Za-z0-9_.-]", "-", service + mount.target))
             self._report.note(f"`volumes`: the anonymous {mount.target} is now {folder}", service)
             condition = f'{{{{if eq .Destination "{mount.target}"}}}}'
             template = shlex.quote(
@@ -147,6 +152,13 @@ class Storage:
         path = f"{self.data}/{folder}"
         self.commands[f"cp -aT {source} {shlex.quote(path)}"] = None
         return path if "nocopy" in mount.options else folder
+
+    def _folder(self, service: str, mount: Mount) -> str:
+        folder = self._folders.of(mount)
+        if folder != self._folders.usual(mount):
+            what = mount.written or mount.source
+            self._report.ask(f"`volumes`: {what} has its files in {self.data}/{folder}", service)
+        return folder
 
     @property
     def compose(self) -> str:
@@ -178,25 +190,29 @@ class Storage:
         """Errors: UsageError if it cannot be copied."""
         source = mount.source
         directory = self._project.directory
-        if is_in(source, directory):
-            below = f"{self._of_project}/{os.path.relpath(source, directory)}"
-        elif is_in(directory, source):
+        if is_in(directory, source) and source != directory:
             raise UsageError(f"{source} holds the whole project: mount a directory of its own")
-        else:
-            below = self._of_host + source
         if is_in(self.data, source):
             how = "name another one with --data of an import, or `data` under x-muster"
             raise UsageError(f"{source} holds the data directory: {how}")
         self.is_used = True
-        path = os.path.normpath(f"{self.data}/{below}")
+        folder = self._folder(service, mount)
+        path = os.path.normpath(f"{self.data}/{folder}")
         shown = shown_path(source, directory)
+        if self._folders.is_deployed(folder):
+            if os.path.exists(source) and _has_content(source):
+                what = f"the hosts keep their own files in {path}, and get none from here"
+                self._report.ask(f"`volumes`: {shown}: {what}", service)
+            return path
         if not os.path.exists(source):
             what = f"counts as an empty directory: if the old host has it, copy it to {path}"
             self._report.ask(f"`volumes`: {shown} is not here, and {what}", service)
             self.commands[f"mkdir -p {shlex.quote(path)}"] = None
             return path
         if _has_content(source):
-            self.to_copy[path] = service, shown
+            left = self._file_bytes_left
+            fits = source != directory and _cost(mount, left) <= left
+            self.to_copy[path] = service, shown, fits and "ro" not in mount.options
         what = "is now in the data directory: copy it there, also for a new installation"
         if source in self._too_large:
             what = (

@@ -100,6 +100,7 @@ KEPT_LOCKS = Feature("locks outlast a planned restart of their daemon", 8, contr
 DUMP_LOADS = Feature("`muster postgres load`", 8, 8)
 CHECKED_PLANS = Feature("`muster apply` notices that its plan is stale", control_minor=8)
 STABLE_HOSTNAMES = Feature("a container keeps its hostname", 8, 8)
+REMOVED_FOLDERS = Feature("a removed Compose project finds its folders again", 8)
 KEPT_NAMES = Feature("a running program keeps its DNS name", 8)
 JOB_SUCCESSES = Feature("the time of a job's last success", 8)
 AWAITED_MIGRATIONS = Feature("a release waits for a running migration", 8, 8)

@@ -54,7 +54,17 @@ class HistoryResult(Result, frozen=True, kw_only=True):
     restores_data: bool = False
 
 
+class RemovedFoldersResult(Result, frozen=True, kw_only=True):
+    """What a removed program has left on its hosts. `folders`: each with a member, the path in its
+    container, and the folder of the volume that it has mounted there. None: it has left a volume,
+    but an earlier release has not noted its folders."""
+
+    schema: str = "muster.removed-folders/1"
+    folders: tuple[tuple[str, str, str], ...] | None = ()
+
+
 ROLLOUT_METHODS: Final[Mapping[str, Method]] = {
     "programs.history": Method("read", VIEW_NAME, ProgramParams, HistoryResult),
+    "programs.removed-folders": Method("read", VIEW_NAME, ProgramParams, RemovedFoldersResult),
     "programs.rollback": Method("command", DEPLOY_NAME, RollbackParams, DoneResult),
 }

@@ -799,13 +799,15 @@ class NewestReplica(Record, frozen=True, kw_only=True):
 
 class RemovedVolume(Record, frozen=True, kw_only=True):
     """One directory of the removed program `name`. Each of the `nodes` has its newest data.
-    `tried_on`: a node where a version on trial has changed them since."""
+    `tried_on`: a node where a version on trial has changed them since. `folders`: as
+    `RemovedFoldersResult.folders`, from `features.REMOVED_FOLDERS` on."""
 
     name: str
     directory: str
     nodes: tuple[str, ...]
     tried_on: str = ""
     image_rules: DataRules | None = None
+    folders: tuple[tuple[str, str, str], ...] | None = None
 
 
 class Extension(msgspec.Struct, frozen=True, array_like=True):

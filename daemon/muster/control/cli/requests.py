@@ -59,6 +59,9 @@ class Requests:
         self.programs_list = call("programs.list", programs.ProgramsParams, programs.ProgramsResult)
         self.programs_call = call("programs.call", programs.AgentCallParams, programs.CallResult)
         self.programs_remove = call("programs.remove", programs.RemoveParams, DoneResult)
+        self.programs_removed_folders = call(
+            "programs.removed-folders", programs.ProgramParams, rollouts.RemovedFoldersResult
+        )
         self.programs_reset = call("programs.reset", programs.ProgramParams, DoneResult)
         self.programs_rollback = call("programs.rollback", rollouts.RollbackParams, DoneResult)
         self.programs_verify = call("programs.verify", programs.ProgramParams, DoneResult)

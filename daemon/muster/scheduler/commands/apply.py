@@ -6,7 +6,7 @@ import contextlib
 import os
 import re
 from collections.abc import Iterable, Iterator, Mapping
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -75,25 +75,38 @@ def arguments(parser: Parser) -> None:
         action="store_true",
         help="keep the stored secrets, and do not read their files",
     )
+    parser.add_argument(
+        "--allow-empty",
+        action="store_true",
+        help="let a container start on an empty folder in place of the one with its data",
+    )
     answer = parser.add_mutually_exclusive_group()
     answer.add_argument("--yes", action="store_true", help="do not ask for confirmation")
     answer.add_argument("--dry-run", action="store_true", help="only show the plan")
     parser.epilog = HELP
 
 
+class PreparedProject(NamedTuple):
+    """What the table of a compose project refers to. `built`: its new images by name. `basis`: the
+    program from which it has taken images and folders."""
+
+    built: Mapping[str, LocalImage]
+    variables: Mapping[str, str]
+    basis: PlanBasis
+
+
 def apply_tables(
     args: argparse.Namespace,
     context: Context,
     tables: dict[str, Any],
-    built: Mapping[str, LocalImage] | None = None,
-    bases: Mapping[str, PlanBasis] | None = None,
+    project: PreparedProject | None = None,
 ) -> int:
-    """Show the plan, ask, and deploy. For a compose project, `built` has its new images by name,
-    and `bases` the program from which its table has taken images and folders."""
+    """Show the plan, ask, and deploy."""
+    from muster.scheduler.commands.emptied_folders import check_folders
     from muster.scheduler.commands.uploads import send_again
     from muster.scheduler.commands.waiting import call_with_retry
 
-    wanted = _declared(args.file, tables, context, built or {}, keeps_secrets=args.keep_secrets)
+    wanted = _declared(args.file, tables, context, project, keeps_secrets=args.keep_secrets)
     if args.keep_secrets and not any("kept_secrets" in fields for fields in wanted.values()):
         raise UsageError(f"--keep-secrets has no effect: no program in {args.file} has a secret")
     if args.prune and not wanted:  # perhaps it was not written completely
@@ -102,13 +115,11 @@ def apply_tables(
         wanted |= _with_pull(args.file, wanted)
     listed = context.client.programs.list().programs
     running = {row.name: row.program for row in listed if row.program is not None}
-    expected = {name: basis_of(running.get(name)) for name in (*running, *wanted)} | {
-        **(bases or {})
-    }
     for name, fields in wanted.items():
-        fields["expected"] = expected[name]
+        fields["expected"] = project.basis if project else basis_of(running.get(name))
     plan = _plan(args, context, wanted, running)
-    if built is not None:  # a project says nothing about other programs, and takes no --prune
+    check_folders(context, plan.programs, is_allowed=args.allow_empty)
+    if project is not None:  # a project says nothing about other programs, and takes no --prune
         plan = replace(plan, kept=[])
     changes = [step.name for step in plan.programs if step.outcome != "unchanged"]
     _show(context, plan)
@@ -126,7 +137,7 @@ def apply_tables(
         if "blobs" in fields and name not in changes:
             send_again(context, name, fields["blobs"])
     numbers = {step.name: step.number for step in plan.programs}
-    removed = {name: expected[name] for name in plan.removed}
+    removed = {name: basis_of(running[name]) for name in plan.removed}
     numbers |= _change(context, [wanted[name] for name in changes], removed)
     listed = call_with_retry(context, context.client.programs.list).programs
     down = [row.name for row in listed if _is_down(row, numbers.get(row.name, 0))]
@@ -283,7 +294,7 @@ def _declared(
     file: str,
     tables: dict[str, Any],
     context: Context,
-    built: Mapping[str, LocalImage],
+    project: PreparedProject | None,
     *,
     keeps_secrets: bool,
 ) -> dict[str, dict[str, Any]]:
@@ -300,10 +311,12 @@ def _declared(
             options = from_table(table)
             for each in (options, *options.members):
                 context.warn_of_repeats(each, f"{file}: [{name}]: ")
-                each.built = built
+                if project is not None:
+                    each.built, each.variables = project.built, project.variables
                 if keeps_secrets:
                     each.kept_secrets += tuple(text.partition("=")[0] for text in each.secret)
-                    each.secret = []
+                    each.kept_secrets += tuple(each.secret_variables)
+                    each.secret, each.secret_variables = [], {}
             wanted[name] = declared(name, options, context, directory=os.path.dirname(file))
             warn_of_zone(name, options, context)
             for queue, fields in queues_of(wanted[name], context).items():

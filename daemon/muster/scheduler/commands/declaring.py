@@ -96,6 +96,8 @@ def declared(
     tables = [("", args), *((f"{member.name}/", member) for member in members)]
     texts = [(owner, text) for owner, table in tables for text in table.secret]
     secrets = _secrets(texts, context, directory)
+    for owner, table in tables:
+        secrets |= {owner + key: value for key, value in _of_variables(table, context).items()}
     request = {"name": name, "program": program, "secrets": secrets, **files}
     # An older daemon refuses these parameters, so they are sent only if they are needed.
     for owner, table in tables:
@@ -186,7 +188,7 @@ def _member(args: argparse.Namespace, local: LocalFiles) -> Task:
     task = _task(args, local)
     if args.alias and task.container is None:
         raise UsageError("only a container has `alias`: name its `image`")
-    if args.secret or args.kept_secrets:
+    if args.secret or args.kept_secrets or args.secret_variables:
         from muster_protocol.programs.rules.containers import why_no_name
 
         if not args.name:
@@ -307,6 +309,19 @@ def _secrets(texts: list[tuple[str, str]], context: Context, directory: str) -> 
         if sum(map(len, secrets.values())) > SECRET_BYTES_MAX:
             limit = f"a program has at most {SECRET_BYTES_MAX // 1024} KiB with all its secrets"
             raise UsageError(f"--secret {name}: {file or 'standard input'} does not fit: {limit}")
+    return secrets
+
+
+def _of_variables(table: argparse.Namespace, context: Context) -> dict[str, bytes]:
+    """The secrets that variables hold: those of a compose project, or else of this command."""
+    variables = getattr(table, "variables", context.environ)
+    secrets = {}
+    for name, variable in getattr(table, "secret_variables", {}).items():
+        _check_secret_name(name)
+        if variable not in variables:
+            hint = "if the cluster has this secret already: muster apply --keep-secrets"
+            raise Misused(f"secret {name}: the variable {variable} is not set", hint)
+        secrets[name] = os.fsencode(variables[variable])
     return secrets
 
 

@@ -58,12 +58,16 @@ def _options(table: Mapping[str, Any], *, of_a_group: bool = False) -> argparse.
     setattr(args, GIVEN, Given())
     _check_old_keys(table)
     kept = []
+    args.secret_variables = {}
     if isinstance(secrets := table.get("secret"), dict):
         kept = [name for name in secrets if secrets[name] == STORED]
         for name, value in secrets.items():
             if isinstance(value, dict) and "stored" in value and name not in kept:
                 raise UsageError(f"secret.{name}: name its file, or write `stored = true`")
-        table = {**table, "secret": {name: secrets[name] for name in secrets if name not in kept}}
+            if isinstance(value, dict) and list(value) == ["environment"]:
+                args.secret_variables[name] = _text(f"secret.{name}", value["environment"])
+        files = {x: secrets[x] for x in secrets if x not in (*kept, *args.secret_variables)}
+        table = {**table, "secret": files}
     args.kept_secrets = tuple(kept)
     for key, value in table.items():
         option = _option(key, of_a_group=of_a_group)

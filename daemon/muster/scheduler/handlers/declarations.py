@@ -17,7 +17,11 @@ from muster.scheduler.handlers.deploy_rights import check_code, check_fallbacks,
 from muster.scheduler.handlers.given_secrets import with_given_secrets
 from muster.scheduler.handlers.leader import LeaderHandlers
 from muster.scheduler.handlers.name_claims import name_note, with_name_rank
-from muster.scheduler.handlers.removed_volumes import check_removed, check_removed_image
+from muster.scheduler.handlers.removed_volumes import (
+    check_removed,
+    check_removed_image,
+    removed_folders,
+)
 from muster.scheduler.handlers.route_claims import claimed
 from muster.scheduler.handlers.versions import Versions
 from muster.store.handlers.stored_records import (
@@ -30,7 +34,12 @@ from muster_protocol.base import features
 from muster_protocol.control import programs as p
 from muster_protocol.control.bases import DoneResult
 from muster_protocol.control.declarations import DeclarationItem, DeclarationsParams
-from muster_protocol.control.rollouts import DeclarationRow, HistoryResult, RollbackParams
+from muster_protocol.control.rollouts import (
+    DeclarationRow,
+    HistoryResult,
+    RemovedFoldersResult,
+    RollbackParams,
+)
 from muster_protocol.control.visibility import HIDDEN, has_hidden_values
 from muster_protocol.errors import Refused, UsageError
 from muster_protocol.programs import (
@@ -47,6 +56,7 @@ from muster_protocol.programs.addresses import check_address
 from muster_protocol.programs.artifacts import blobs_of
 from muster_protocol.programs.dependencies import stored_files, with_digests
 from muster_protocol.programs.host_ports import published_ports
+from muster_protocol.programs.hostnames import with_hostnames
 from muster_protocol.programs.images import containers
 from muster_protocol.programs.plans import check_basis
 from muster_protocol.programs.records import (
@@ -104,6 +114,8 @@ class DeclarationHandlers(LeaderHandlers):
                 images.with_known_digests(wanted, versions), before
             )
             resolved = routes.with_host_ports(name, resolved, before)
+            may_add = features.STABLE_HOSTNAMES.in_cluster(self._node.cluster_version())
+            resolved = with_hostnames(name, resolved, before, may_add=may_add)
             same_secrets = await versions.same_secrets(params.secrets)
             has_new_files = len(same_secrets) < len(params.secrets)
             resolved = await permitted(
@@ -412,6 +424,11 @@ class DeclarationHandlers(LeaderHandlers):
             previous=previous,
             restores_data=versions.is_gated and good is not None and good.number == previous,
         )
+
+    async def programs_removed_folders(
+        self, params: p.ProgramParams, _caller: Caller
+    ) -> RemovedFoldersResult:
+        return await removed_folders(StoredRecords(self._node), params.name)
 
     async def programs_rollback(self, params: RollbackParams, caller: Caller) -> DoneResult:
         name = params.name

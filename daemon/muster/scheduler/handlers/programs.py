@@ -300,7 +300,10 @@ class ProgramHandlers(LeaderHandlers):
         versions = Versions(self._node, records, name)
         retained = await versions.retained()
         await versions.read()
-        await remember_volume(records, name, versions.allocations[0] if versions.is_gated else None)
+        gated = versions.allocations[0] if versions.is_gated else None
+        declared = [*(each.program for each in versions.history.values()), *retained[:1]]
+        has_folders = features.REMOVED_FOLDERS.in_cluster(self._node.cluster_version())
+        await remember_volume(records, name, gated, declared if has_folders else None)
         if not stored_tasks.has_tasks(self._node):
             return await self._remove_at_once(records, name, versions, retained)
         code = {digest: None for each in retained for digest in stored_files(each.task)}

@@ -11,6 +11,7 @@ changes no data. The scheduler does not read these records, and older releases i
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Sequence
 from contextlib import aclosing
 from typing import TYPE_CHECKING, Final
 
@@ -18,8 +19,10 @@ from muster.scheduler.handlers.program_rows import worker_link_of
 from muster.store.handlers.stored_records import StoredRecords
 from muster_protocol.base.wire.framing import Decoder
 from muster_protocol.base.wire.membership import MemberState
+from muster_protocol.control.rollouts import RemovedFoldersResult
 from muster_protocol.errors import Refused, RemoteError, UsageError
 from muster_protocol.programs.declare import overlap
+from muster_protocol.programs.folders import mounted_folders
 from muster_protocol.programs.records import (
     ALLOCATIONS,
     DATA,
@@ -55,10 +58,11 @@ _REMOVED: Final[Decoder[RemovedVolume]] = Decoder(RemovedVolume)
 
 
 async def remember_volume(
-    records: StoredRecords, name: str, gated: Allocation | None = None
+    records: StoredRecords, name: str, gated: Allocation | None, versions: Sequence[Program] | None
 ) -> None:
     """Store which hosts have the newest data of a program that is about to be removed. `gated`: its
-    allocation, if the last start was provisional."""
+    allocation, if the last start was provisional. `versions`: those whose folders are stored, the
+    oldest first."""
     entry = await records.read(PROGRAMS + name)
     if entry is None:
         return
@@ -71,6 +75,8 @@ async def remember_volume(
         tried_on = gated.node
     if not nodes:
         return
+    mounted = {at: x for each in versions or () for at, x in mounted_folders(each.task).items()}
+    folders = None if versions is None else tuple((*at, x) for at, x in mounted.items())
     new = {
         _key(path): RemovedVolume(
             name=name,
@@ -78,6 +84,7 @@ async def remember_volume(
             nodes=nodes,
             tried_on=tried_on,
             image_rules=program.image_rules,
+            folders=folders if path == volume[0] else (),
         )
         for path in volume
     }
@@ -109,6 +116,14 @@ async def _newest_hosts(records: StoredRecords, name: str) -> tuple[str, ...]:
     nodes = (allocation.ended.node, allocation.node, *(newest.nodes if is_final else ()))
     # `allocation.node` differs if it has moved while it was stopped.
     return tuple(dict.fromkeys(nodes))
+
+
+async def removed_folders(records: StoredRecords, name: str) -> RemovedFoldersResult:
+    """Those of the last removed program with this name."""
+    entries = sorted(await records.list_prefix(REMOVED), key=lambda each: -each.revision)
+    volumes = (_REMOVED.decode(each.value) for each in entries)
+    found = (each.folders for each in volumes if each.name == name and each.folders != ())
+    return RemovedFoldersResult(folders=next(found, ()))
 
 
 async def check_removed(

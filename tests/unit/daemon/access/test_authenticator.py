@@ -48,6 +48,7 @@ NEEDS = {
     ("view", "any"): """whoami status members version partition raft topology upgrade events alerts
         programs.balance programs.names routes.list failover states.usage""",
     ("view", "named"): """programs.list programs.explain programs.history programs.moves
+        programs.removed-folders
         programs.data volumes.snapshots blobs.list variables.list postgres.list patroni.report
         patroni.secrets patroni.keys patroni.write""",
     ("view", "all"): """info agents discovery keys votes debug.metrics hosts.fences health

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import re
+import shutil
 import tomllib
 from functools import partial
 from pathlib import Path
@@ -13,6 +14,8 @@ import trio
 from msgspec.structs import replace
 
 from muster.compose import deployment, short_names
+from muster.scheduler.handlers.versions import Versions
+from muster.store.handlers.stored_records import StoredRecords
 from muster_protocol.access.rights import rights_of
 from muster_protocol.errors import Refused
 from muster_protocol.programs.records import (
@@ -120,6 +123,56 @@ def test_a_variable_takes_a_stored_secret_and_an_export_keeps_both_it_and_the_im
     assert "is for a compose project" in project.muster("apply", "all.toml", "--build").stderr
 
 
+WITH_VARIABLES = """
+services:
+  web:
+    image: shop
+    secrets: [key, file, {source: key, target: /etc/key}]
+    configs: [motd, mode]
+secrets: {key: {environment: KEY}, file: {file: .env}}
+configs: {motd: {content: "say ${KEY}\\n"}, mode: {environment: DB_PASSWORD}}
+"""
+
+
+def test_secrets_and_configs_may_come_from_variables(project):
+    def secret():
+        node = project.model.node
+        versions = Versions(node, StoredRecords(node), "orders")
+        trio.run(versions.read)
+        return trio.run(versions.kept_secret, "web/key")
+
+    assert "the variable KEY is not set" in project.apply(WITH_VARIABLES, "--yes", code=2)
+    Path(".env").write_text("KEY=one")
+    assert "/etc/key is NOT secret" in project.apply(WITH_VARIABLES, "--yes")
+    [web] = project.stored().task.members
+    files = {file.path: file.content for file in web.files}
+    assert files == {"/etc/key": b"one", "/motd": b"say one\n", "/mode": b"p"}
+    assert (secret(), project.stored().task.secrets) == (b"one", ("web/file", "web/key"))
+    Path("stack.toml").write_text(project.muster("import-compose", "compose.yaml").out)
+    assert "the variable KEY is not set" in project.muster("apply", "stack.toml").stderr
+    project.environ["KEY"] = "one"
+    assert project.muster("apply", "stack.toml").code == 0  # a change would need --yes
+    text = "services: {web: {image: shop, secrets: [key]}}\nsecrets: {key: {environment: NEW}}"
+    project.apply(text, "--keep-secrets", "--yes")
+    assert secret() == b"one"
+    project.environ["NEW"] = "two"
+    project.apply(text, "--yes")
+    assert secret() == b"two"
+
+
+def test_a_small_directory_is_told_to_be_read_only_and_a_large_one_is_not(project):
+    text = "services: {web: {image: shop, volumes: ['./conf:/conf']}}"
+    Path("conf").mkdir()
+    Path("conf/a").write_bytes(bytes(100_000))
+    assert ":ro" not in project.apply(text, "--yes", code=2)
+    Path("conf/a").write_text("a")
+    assert "add :ro" in project.apply(text, "--yes", code=2)
+    project.apply(text.replace(":/conf", ":/conf:ro"), "--yes")
+    shutil.rmtree("conf")  # as in a checkout that lacks it
+    output = project.apply(text.replace(":/conf", ":/conf:ro"), "--yes", code=2)
+    assert "/conf gets the new, empty folder" in output
+
+
 def test_a_later_file_overrides_builds_and_options(project):
     Path("web").mkdir()
     Path("prod.yaml").write_text(
@@ -148,6 +201,7 @@ def test_a_later_file_overrides_builds_and_options(project):
     ("service", "option", "reason"),
     [
         ("build: .", "--yes", "web: the cluster lacks orders-web: add --build"),
+        ("build: ., image: a/b:1", "--yes", "lacks a/b:1: add --build; or .*`push: false`"),
         ("build: .", "--prune", "--prune would remove all"),
         ("image: a", "--build", "--build has no effect"),
         ("build: gone", "--build", "there is no directory"),
