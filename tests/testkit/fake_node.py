@@ -104,6 +104,7 @@ class FakeNode:
     store: Callable[[], ConsistencyManager | None] = _switched_off
     swim: Callable[[], Swim | None] = _switched_off
     topology: Callable[[], Topology | None] = _switched_off
+    is_clone: Callable[[], bool] = bool
     worker_link: Callable[[], WorkerLink | None] = _switched_off
 
     world: World = NOT_GIVEN

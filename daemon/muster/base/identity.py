@@ -3,25 +3,31 @@
 The file `identity` in the state directory holds the 128-bit node id and the host's machine id. If
 the host's machine id has changed, the node only reports it: a copied state directory looks just
 like a legitimate move of the disk to a new host.
+
+The file `place` says since when the directory has been on this machine. If two nodes with one id
+meet, that tells the original from the clone.
 """
 
 from __future__ import annotations
 
+import contextlib
 import socket
 from pathlib import Path
 from typing import Annotated, Final
 
 import msgspec
 
+from muster.base.file_places import FilePlace
 from muster.base.files import Files, write_atomically
 from muster.base.records import encode_record, scan_records
 from muster.base.world import Entropy
 from muster_protocol.base.wire.framing import Decoder, encode
 from muster_protocol.effects import Notify
-from muster_protocol.errors import RemoteError, StorageCorrupt
+from muster_protocol.errors import RemoteError, StorageCorrupt, StorageError
 from muster_protocol.types import HexId, NodeId, Severity
 
 IDENTITY_NAME: Final = "identity"
+PLACE_NAME: Final = "place"
 MACHINE_ID_PATH: Final = Path("/etc/machine-id")
 _KIND: Final = 0x30
 
@@ -77,6 +83,26 @@ def stored_identity(data: bytes, path: str) -> NodeIdentity:
         return _DECODER.decode(scan_records(data, path=path)[0][1])
     except (RemoteError, IndexError) as error:
         raise StorageCorrupt(f"{path}: not a node's identity file") from error
+
+
+class _Placement(msgspec.Struct, frozen=True):
+    place: FilePlace
+    since: int
+
+
+def placed_since(files: Files, place: FilePlace, *, wall: float) -> int:
+    """The wall time since which the state directory has been at this place. A copy's is later than
+    its original's, whatever its clock says. Blocks. Errors: StorageError."""
+    earlier = None
+    with contextlib.suppress(msgspec.DecodeError):  # it is missing or damaged
+        earlier = msgspec.json.decode(files.read(PLACE_NAME) or b"", type=_Placement)
+    since = int(wall)
+    if earlier is not None:
+        since = earlier.since if place.is_same_as(earlier.place) else max(since, earlier.since + 1)
+    if (present := _Placement(place, since)) != earlier:
+        with contextlib.suppress(StorageError):  # a daemon also has to start with a full disk
+            write_atomically(files, PLACE_NAME, msgspec.json.encode(present))
+    return since
 
 
 def read_machine_id(path: Path = MACHINE_ID_PATH) -> str:

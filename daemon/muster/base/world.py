@@ -272,3 +272,5 @@ class World(msgspec.Struct, frozen=True):
     configure_keeper: Callable[[bytes], None] | None = None
     """Gives this host's keeper its settings. It blocks, and raises OSError. None in a simulation
     without keepers."""
+    placed: int = 0
+    """The wall time at which the state directory came to this machine. 0 in a simulation."""

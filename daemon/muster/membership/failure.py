@@ -105,6 +105,7 @@ class FailureDetector(Agent):
             boot=node.boot.hex(),
             rng=rng_state(node.entropy.stream("membership")),
             now=self._clock.now(),
+            placed=node.world.placed,
         )
         join = action(name="ValidateNodes", params=JoinParams)(self._join)
         self.actions = (join,)

@@ -25,9 +25,10 @@ from muster.base.atomic_files import replacing
 from muster.base.config import paths
 from muster.base.config.load import ONLY_LOOPBACK, Loaded, load_config
 from muster.base.config.secret_file import read_secret_file
+from muster.base.file_places import place_of
 from muster.base.files import DiskFiles
 from muster.base.host_load import HostVitals
-from muster.base.identity import read_machine_id
+from muster.base.identity import placed_since, read_machine_id
 from muster.base.installation import Installation, read_stamp
 from muster.base.logs import LEVELS, LogFeed, Logger, Threshold, log_notify, make_logger
 from muster.base.net.network import RealNetwork
@@ -137,7 +138,8 @@ class _Daemon:
     async def run(self) -> None:
         """Run until the node has ended."""
         # The open directory also holds the lock that keeps out a second daemon.
-        with contextlib.closing(DiskFiles(Path(self._loaded.config.node.state_dir))) as files:
+        state = Path(self._loaded.config.node.state_dir)
+        with contextlib.closing(DiskFiles(state)) as files:
             clock = RunClock()
             limits = descriptors.limits_of(descriptors.raise_limit())
             world = World(
@@ -155,6 +157,7 @@ class _Daemon:
                 ),
                 installation=self._installation,
                 configure_keeper=self._configure_keeper,
+                placed=placed_since(files, place_of(state), wall=clock.wall()),
             )
             node = Node(
                 loaded=self._loaded,

@@ -216,6 +216,10 @@ class Ports:
         signals = self._components.signals
         return signals.relay if signals is not None else None
 
+    def is_clone(self) -> bool:
+        swim = self.swim()
+        return swim is not None and swim.identity_conflict
+
     def topology(self) -> Topology | None:
         discovery = self._components.discovery
         return discovery.topology if discovery is not None else None

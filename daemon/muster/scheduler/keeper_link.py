@@ -31,6 +31,7 @@ from muster_protocol.base.wire.keepers import (
     signed,
     verified,
 )
+from muster_protocol.base.wire.membership import NOBODY
 from muster_protocol.effects import Notify
 from muster_protocol.errors import LocalError, RemoteError
 from muster_protocol.limits import SECRETS_MAX
@@ -183,7 +184,10 @@ class KeeperLink:
         self._keys = present | dict(removed[:SECRETS_MAX])
         if cluster := node.cluster_identity.cluster:
             bind = Address(node.channel.address.host, self.port)
-            self.settings = KeeperSettings(node.me, cluster, bind, tuple(self._keys))
+            # Without an id, a clone's keeper cannot speak for the original's, and its worker ends
+            # its lease.
+            me = NOBODY if node.is_clone() else node.me
+            self.settings = KeeperSettings(me, cluster, bind, tuple(self._keys))
 
     def _report(self, error: LocalError | OSError) -> None:
         notice = Notify("programs.keeper.unconfigured", Severity.ERROR, {"reason": str(error)})

@@ -411,7 +411,8 @@ class ProgramLeader(Agent):
             if term.leadership.is_out_of_reach:
                 return  # the host may be healthy, and its renewals do not arrive here
             stored = self._stored(term.leadership)  # it includes all that others have decided
-            if host.node in [each.record.node for each in stored.sessions.values()]:
+            records = (entry.record for entry in stored.sessions.values())
+            if any(each.node == host.node and not each.may_be_clone for each in records):
                 return  # it is back
             last = stored.fences.get(host.node)
             reason = await fence_host(self._node, host)

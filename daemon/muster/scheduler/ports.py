@@ -68,6 +68,9 @@ class WorkerLinkContext(StoreAccess, Protocol):
     def scheduler(self) -> Scheduler | None:
         """The component `balancing`."""
 
+    def is_clone(self) -> bool:
+        """Whether this node has yielded to another one with its id."""
+
     def topology(self) -> Topology | None:
         """The network distances between the members."""
 

@@ -85,6 +85,10 @@ class Link(Protocol):
 
     def complete(self, renew: WorkerRenewal) -> WorkerRenewal: ...
 
+    def is_clone(self) -> bool: ...
+
+    def for_leader(self, renew: WorkerRenewal) -> WorkerRenewal | None: ...
+
     def refresh_names(self, reply: RenewalReply) -> None: ...
 
     def renew_locally(
@@ -136,10 +140,10 @@ class RenewalRelay:
                         continue
                     if not isinstance(renew, WorkerRenewal):
                         raise RemoteError("programs", "the worker sent no renewal")
-                    renew = self._link.complete(renew)
-                    self._renewal = encode(renew)
-                    self._broadcast(nursery)
-                    self._link.renew_locally(renew, self._answered)
+                    if passed := self._link.for_leader(self._link.complete(renew)):
+                        self._renewal = encode(passed)
+                        self._broadcast(nursery)
+                        self._link.renew_locally(passed, self._answered)
                 # The worker has ended: let its last renewal leave.
                 await self._clock.sleep(LAST_RENEWAL_LINGER_S)
                 nursery.cancel_scope.cancel()
@@ -159,6 +163,8 @@ class RenewalRelay:
     def _answered(self, reply: RenewalReply | Poke) -> None:
         if isinstance(reply, RenewalReply):
             self._unanswered_since = None
+            if self._link.is_clone():
+                return  # its worker would open one session after the other
             self._link.refresh_names(reply)
             reply = msgspec.structs.replace(
                 reply, address=self._link.host_address, members=self._link.member_addresses

@@ -496,7 +496,7 @@ class WorkerLink(Agent):
             self._relay.send(notice)
 
     def complete(self, renew: WorkerRenewal) -> WorkerRenewal:
-        """Take a renewal of the worker. Returns it as it goes to the leader."""
+        """Take a renewal of the worker. Returns it with this daemon's facts."""
         self._notify_worker(renew)
         if self._configured is None:
             self._configure_worker(renew)
@@ -513,7 +513,20 @@ class WorkerLink(Agent):
             renew = msgspec.structs.replace(renew, failover=failover)
         if renew.failover.fallback in (Fallback.NONE, Fallback.UNITS):
             self.fell_back_at = self.clock.now()
-        return self.metrics.complete(renew)
+        self.renewal = self.metrics.complete(renew)
+        return self.renewal
+
+    def is_clone(self) -> bool:
+        return self._node.is_clone()
+
+    def for_leader(self, renew: WorkerRenewal) -> WorkerRenewal | None:
+        """The renewal that the voters get; None if they get none. A clone asks for no lease. It
+        only reports the end of one that it got while the original was away."""
+        if not self.is_clone():
+            return renew
+        if not (renew.is_new and renew.replaces and renew.knows(features.CLONES)):
+            return None
+        return msgspec.structs.replace(renew, is_leaving=True, states=())
 
     def _report_lapse(self, renew: WorkerRenewal) -> None:
         """A worker that opens another session has lost its lease, and its programs with it."""
@@ -537,7 +550,6 @@ class WorkerLink(Agent):
         self, renew: WorkerRenewal, send: Callable[[RenewalReply | Poke], object]
     ) -> None:
         """Pass a renewal to this node's own scheduler, which answers if it leads."""
-        self.renewal = renew
         scheduler = self._node.scheduler()
         if scheduler is not None:
             scheduler.receive_renewal(self._me, renew, send)

@@ -50,6 +50,11 @@ KILLED: Final = (
     "programs did not end, or memory ran out, or the host went down"
 )
 
+MAY_BE_CLONE: Final = (
+    "the last worker did not stop gracefully, and may have run on another machine; this one gets a "
+    "lease when that worker's lease has ended"
+)
+
 STOP_TIMEOUT_S: Final = 10.0
 """While programs stop gracefully, each notification extends systemd's timeout by this time."""
 
@@ -120,6 +125,8 @@ async def _open(config: Config, clock: Clock, logger: Logger, notifier: Notifier
     replaces = await sessions.take_over(clock)
     if sessions.was_killed:
         logger.warning("worker.was-killed", why=KILLED)
+    if sessions.may_be_copy:
+        logger.warning("worker.may-be-clone", why=MAY_BE_CLONE)
     runtime = runtime_directory(os.environ, state)
     # Only systemd ends everything in the worker's group when the worker dies.
     group = own_cgroup() if notifier.is_connected else None

@@ -4,10 +4,15 @@ A worker that starts again reports that its earlier sessions are over. The leade
 instances to other hosts at once, not after 10 s. So no process of them may be left, and `take_over`
 first waits for the lock. The last worker held it, and so does each subreaper
 (`muster.base.subreaper`) as long as a process is left.
+
+The lock of a copied directory is free while the original's programs run. So the file names the
+place of its lock (`muster.base.file_places`). Its sessions count as over only at that place, or if
+their worker has stopped gracefully. All others end when nobody has renewed them for their timeout.
 """
 
 from __future__ import annotations
 
+import contextlib
 import fcntl
 import os
 import re
@@ -17,8 +22,11 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
+import msgspec
+
 from muster.base.atomic_files import replacing
 from muster.base.config import paths
+from muster.base.file_places import FilePlace, place_of
 from muster.base.world import Clock
 from muster_protocol.errors import LocalError
 
@@ -39,10 +47,13 @@ class SessionFile:
         self._written: tuple[str, ...] = ()
         self.was_killed = False
         """Whether the last worker has not stopped gracefully."""
+        self.may_be_copy = False
+        """Whether the file has sessions that may still run on another host."""
         self.lock = os.open(directory / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        self._place = place_of(self.lock)
 
     async def take_over(self, clock: Clock) -> tuple[str, ...]:
-        """Wait until nothing of earlier workers is left. Returns their sessions.
+        """Wait until nothing of earlier workers is left. Returns the sessions that are over.
 
         Errors: LocalError if another worker uses this directory.
         """
@@ -50,7 +61,11 @@ class SessionFile:
             while not self._try_lock():
                 await clock.sleep(LOCK_POLL_INTERVAL_S)
             text = self._path.read_text(errors="replace") if self._path.exists() else ""
-            self.was_killed = bool(text) and not text.endswith(CLEAN_STOP)
+            is_open = bool(text) and not text.endswith(CLEAN_STOP)
+            self.may_be_copy = is_open and not self._is_written_here(text)
+            self.was_killed = is_open and not self.may_be_copy
+            if self.may_be_copy:
+                return ()
             # After a power failure, the file may hold anything. A session that is lost here ends
             # when nobody has renewed it for 10 s.
             return tuple(re.findall(r"^[0-9a-f]{32}$", text, flags=re.MULTILINE))
@@ -61,13 +76,21 @@ class SessionFile:
         if sessions != self._written:
             new = self._path.with_suffix(".new")
             with replacing(self._path, temporary=new, sync=False) as file:
+                file.write(msgspec.json.encode(self._place) + b"\n")
                 file.write(("\n".join(sessions) + "\n").encode())
             self._written = sessions
 
     def close(self) -> None:
         """Note that this worker stops gracefully. Errors: OSError."""
-        with self._path.open("a") as file:
-            file.write(CLEAN_STOP)
+        if self._written:  # otherwise, the file may still have the sessions of another host
+            with self._path.open("a") as file:
+                file.write(CLEAN_STOP)
+
+    def _is_written_here(self, text: str) -> bool:
+        with contextlib.suppress(msgspec.DecodeError):  # damaged, or of an earlier release
+            earlier = msgspec.json.decode(text.partition("\n")[0], type=FilePlace)
+            return self._place.is_same_as(earlier)
+        return False
 
     def _try_lock(self) -> bool:
         try:

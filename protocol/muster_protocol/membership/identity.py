@@ -6,10 +6,11 @@ id at another address is usually our own past, from before a move, and we simply
 node sends that address a `Ping` for its own id. An `Ack` with our id and another boot salt is
 proof. No reply, or an ack with our own boot salt (one of our other addresses), proves nothing.
 
-The process with the shorter uptime yields: it is nearly always the clone, and the rule needs no
-third party. It logs an error and stops refuting, or the two would outbid each other's incarnations
-for ever. `has_yielded` makes this node stop voting. Only a restart with a new identity ends
-this. The older process only warns.
+The process whose state directory has come to its machine later yields, so the original also wins
+after a restart. If that does not decide, the one with the shorter uptime yields. The rule needs no
+third party. The clone logs an error and stops refuting, or the two would outbid each other's
+incarnations for ever. `has_yielded` makes it stop voting, and give up its lease and its keeper,
+until it restarts. The original only warns.
 
 **One name** is a nuisance, not a danger, since only operators use names. Each pair is reported
 once, and both nodes stay. A node may take the name of a failed or left member, as a rebuilt host
@@ -32,6 +33,11 @@ WAN probe timeout."""
 WARN_INTERVAL_S: Final = 60.0
 """Time between two warnings of the process that does not yield."""
 
+PLACED_END: Final = 2**32
+HEAD_START_MS: Final = 2**30
+"""Each second by which a state directory was placed before `PLACED_END` counts as so much uptime,
+12 days. So one number ranks two processes, also for releases that know only the uptime."""
+
 NAME_CONFLICTS_MAX: Final = 256
 """Reported pairs that this node remembers. It forgets the oldest, and reports such a pair again if
 one of its members changes."""
@@ -40,8 +46,10 @@ one of its members changes."""
 class IdentityCheck(Part):
     """Checks for another process with our node id."""
 
-    def __init__(self, shared: Shared, *, now: float) -> None:
+    def __init__(self, shared: Shared, *, placed: int, now: float) -> None:
+        """`placed`: the wall time at which the state directory came here; 0 if that is unknown."""
         super().__init__(shared)
+        self._head_start_ms = max(0, PLACED_END - placed) * HEAD_START_MS if placed > 0 else 0
         self._started = now
         self._asked: dict[int, Address] = {}
         self._asked_at = now - CHECK_INTERVAL_S
@@ -60,15 +68,18 @@ class IdentityCheck(Part):
 
     def answer(self, sequence: int, *, now: float) -> Ack:
         """Answer a ping from a node with our id: the ack identifies this process."""
-        return Ack(sequence, self._boot, int((now - self._started) * 1000))
+        return Ack(sequence, self._boot, self._uptime_ms(now))
+
+    def _uptime_ms(self, now: float) -> int:
+        """A process that has yielded must not make a restarted original yield, too."""
+        return 0 if self.has_yielded else self._head_start_ms + int((now - self._started) * 1000)
 
     def on_ack(self, ack: Ack, source: Address, *, now: float) -> None:
         """Evaluate an ack from our own id: another process, or ourselves at another address."""
         if self._asked.pop(ack.sequence, None) is None or ack.boot in ("", self._boot):
             return
-        uptime_ms = int((now - self._started) * 1000)
         # The other process is older, so this one is the clone. The salts decide a tie.
-        if (uptime_ms, self._boot) < (ack.uptime_ms, ack.boot):
+        if (self._uptime_ms(now), self._boot) < (ack.uptime_ms, ack.boot):
             self.has_yielded = True
             self._report(Severity.ERROR, source)
         elif now - self._warned_at >= WARN_INTERVAL_S:

@@ -71,12 +71,19 @@ class Swim(events.Part):
     """One node's membership. `handle` takes events and returns effects; `deadline` says when to
     call it next.
 
-    `me` is this node's own record, `boot` the hexadecimal salt of this process. Errors of the
-    constructor: UsageError when the metadata is too long.
+    `me` is this node's own record, `boot` the hexadecimal salt of this process, and `placed` as in
+    `IdentityCheck`. Errors of the constructor: UsageError when the metadata is too long.
     """
 
     def __init__(
-        self, *, config: MembershipConfig, me: Member, rng: Rng, boot: str, now: float
+        self,
+        *,
+        config: MembershipConfig,
+        me: Member,
+        rng: Rng,
+        boot: str,
+        now: float,
+        placed: int = 0,
     ) -> None:
         if messages.meta_bytes(me.meta) > META_BYTES_MAX:
             raise UsageError(f"metadata above {META_BYTES_MAX} bytes encoded")
@@ -91,7 +98,7 @@ class Swim(events.Part):
         self._probing = Probing(shared, self._updates)
         self._sync = Sync(shared, now=now)
         self._joining = Joining(shared)
-        self._identity = IdentityCheck(shared, now=now)
+        self._identity = IdentityCheck(shared, placed=placed, now=now)
         self._on_event = self._event_handlers()
         self._on_message = self._message_handlers()
 

@@ -828,6 +828,9 @@ class WorkerSession(Record, frozen=True, kw_only=True):
     terms: Terms = Terms()
     eviction: Eviction = Eviction()
     """The newest one. It and `terms` are stored from `features.KEEPERS` on."""
+    may_be_clone: bool = False
+    """Its worker has not seen the end of a session of its node that may have to be fenced. It is
+    stored from `features.CLONES` on."""
 
 
 class Pause(Record, frozen=True, kw_only=True):

@@ -119,9 +119,9 @@ class Decision:
         """The instances for whose rollback no other host can keep a snapshot."""
         self.on_trial: dict[str, None] = {}
         """The programs whose rollouts have to be followed."""
-        self.fencing = Fencing(
-            stored.fences, present=self._nodes, left=sessions.left, name=hosts.name
-        )
+        records = (entry.record for entry in stored.sessions.values())
+        back = {each.node for each in records if not each.may_be_clone}
+        self.fencing = Fencing(stored.fences, present=back, left=sessions.left, name=hosts.name)
 
     def unsettled(self) -> list[str]:
         """The programs for which this decision leaves something to do."""

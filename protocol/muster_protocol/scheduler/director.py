@@ -341,20 +341,28 @@ class Director:
         the former cluster get no reply."""
         sessions = stored.sessions
         closing = self.worker_sessions.to_close(stored, now)
-        opening = self.worker_sessions.to_open(sessions)
+        opening = self.worker_sessions.to_open(sessions, now)
         self.worker_sessions.forget(sessions, now)
         changes = [
             PlannedChange(Delete(SESSIONS + each, sessions[each].revision)) for each in closing
         ]
         if stored.is_held:
             return self._former.decide(stored, now=now) + changes
-        for session, node in opening:
-            record = record_bytes(WorkerSession(node=node))
-            changes.append(PlannedChange(Put(SESSIONS + session, record, expected=0)))
+        for worker in opening:
+            record = record_bytes(self._first_record(worker, stored))
+            changes.append(PlannedChange(Put(SESSIONS + worker.renew.session, record, expected=0)))
         for session, changed in self.worker_sessions.to_change(sessions):
             put = Put(SESSIONS + session, record_bytes(changed), sessions[session].revision)
             changes.append(PlannedChange(put))
         return changes
+
+    def _first_record(self, worker: ReportedWorker, stored: StoredPrograms) -> WorkerSession:
+        if not features.CLONES.in_cluster(self._trials.cluster_version()):
+            return WorkerSession(node=worker.node)
+        allocations = (entry.record for entry in stored.allocations.values())
+        unfenced = {each.unfenced for each in allocations if each.node == worker.node}
+        may_be_clone = bool(unfenced - {"", *worker.renew.replaces})
+        return WorkerSession(node=worker.node, may_be_clone=may_be_clone)
 
     def overview(
         self,

@@ -5,8 +5,8 @@ write may reach a shared disk minutes later. So such a program waits until its o
 
 **Only an expired session counts.** `Allocation.unfenced` names the session that holds such an
 instance. It stays when the session expires, until that host is off. A worker that ended gracefully
-has no instances left. Neither has a host with another session: a worker opens one only when nothing
-of the last one runs.
+has no instances left. Neither has a host whose next worker has seen the end of that session. Any
+other worker with its id may be a clone's, and proves nothing.
 
 **The result is stored** at `fences/NODE`, with the session. So the next leader knows it, and one
 run of the command is enough for all programs of that host. A leader that loses its leadership while
@@ -46,8 +46,8 @@ class UnresponsiveHost(msgspec.Struct, frozen=True):
 class Fencing(msgspec.Struct, eq=False):
     """The unresponsive hosts, as one decision of the leader sees them.
 
-    `present`: the nodes with a session. `left`: sessions that have ended gracefully. `name`:
-    of a node."""
+    `present`: the nodes with a session that is no clone's. `left`: sessions that have ended
+    gracefully. `name`: of a node."""
 
     fences: Mapping[str, StoredRecord[Fence]]
     present: Container[str]

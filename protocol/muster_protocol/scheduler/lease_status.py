@@ -16,7 +16,7 @@ from muster_protocol.health.problems import Problem
 from muster_protocol.programs.reasons import Code, Reason, cause_of, with_text
 from muster_protocol.programs.wording import say
 from muster_protocol.scheduler.overview import InstanceView, LeaseView, Overview
-from muster_protocol.store.leases import EXPIRY_TIMEOUT_S
+from muster_protocol.store.leases import EXPIRY_TIMEOUT_S, LEASE_S
 from muster_protocol.types import NodeId, Severity
 from muster_protocol.units import rounded_duration
 
@@ -65,8 +65,11 @@ def why_unconfirmed(overview: Overview, lease: LeaseView) -> str:
 
 def overdue_leases(overview: Overview) -> list[LeaseView]:
     """The sessions without renewals that an ordinary failover would have closed by now."""
-    late_s = EXPIRY_TIMEOUT_S + PROOF_GRACE_S
-    return [each for each in overview.leases if each.terms.number and each.unanswered_s >= late_s]
+    return [each for each in overview.leases if _is_overdue(each)]
+
+
+def _is_overdue(lease: LeaseView) -> bool:
+    return bool(lease.terms.number) and lease.unanswered_s >= EXPIRY_TIMEOUT_S + PROOF_GRACE_S
 
 
 def _why_open(lease: LeaseView) -> str:
@@ -107,6 +110,20 @@ def former_workers(hosts: Iterable[str]) -> tuple[str, str]:
     )
 
 
+def _of_contested(lease: LeaseView, name: str, wall: float) -> Problem | None:
+    """A second worker with a host's id. None while it may be the successor of a killed one."""
+    if lease.is_alive if _is_overdue(lease) else lease.contested_s - lease.unanswered_s >= LEASE_S:
+        text = f"two workers have the id of {name}, so one runs on a clone, and gets no lease"
+        fix = "stop the clone, and move its state directories away: docs/operating/clones.md"
+    elif _is_overdue(lease):
+        text = f"{name} gets no lease, because its last worker may still run on another machine"
+        text += f": {_why_open(lease)}"
+        fix = f"if {name} is no clone, or the original is off: muster fence --confirmed {name}"
+    else:
+        return None
+    return Problem("lease", name, Severity.ERROR, text, fix, wall - lease.unanswered_s)
+
+
 def lease_problems(
     overview: Overview,
     names: Mapping[NodeId, str],
@@ -119,7 +136,7 @@ def lease_problems(
     whose daemon answers. `full`: the hosts whose state disks are full."""
     for lease in overdue_leases(overview):
         name = names.get(lease.node, lease.node[:8])
-        if not (programs := ", ".join(programs_under(overview, lease))):
+        if lease.contested_s or not (programs := ", ".join(programs_under(overview, lease))):
             continue
         if lease.is_alive:
             text = f"{name} still holds {programs}, but its musterd does not report to the leader"
@@ -134,8 +151,10 @@ def lease_problems(
                 fix = f"on {name}: systemctl restart muster-worker"
         yield Problem("lease", name, Severity.ERROR, text, fix, wall - lease.unanswered_s)
     for lease in overview.leases:
+        name = names.get(lease.node, lease.node[:8])
+        if lease.contested_s and (problem := _of_contested(lease, name, wall)):
+            yield problem
         if overview.pause is not None and lease.is_old_worker:
-            name = names.get(lease.node, lease.node[:8])
             text = f"failover is not paused for {name}: {why_unconfirmed(overview, lease)}"
             fix = f"on {name}: systemctl restart muster-worker"
             yield Problem("unpaused", name, Severity.WARNING, text, fix, wall)

@@ -163,6 +163,8 @@ class LeaseView(msgspec.Struct, frozen=True, array_like=True):
     is_disk_hanging: bool = False
     evicted: tuple[UInt, ...] = ()
     """The epochs of its newest eviction."""
+    contested_s: float = 0.0
+    """How long another worker with this node's id has waited for a lease."""
 
 
 class DataView(msgspec.Struct, frozen=True, array_like=True):

@@ -161,6 +161,7 @@ class Overviews(msgspec.Struct):
             is_alive=sessions.reports.of(session).is_alive(now),
             is_disk_hanging=sessions.is_hanging(session),
             evicted=record.eviction.epochs,
+            contested_s=sessions.contested_s(record.node, now),
         )
 
     def _named_programs(self, stored: StoredPrograms, outcome: Outcome) -> dict[str, NamedProgram]:

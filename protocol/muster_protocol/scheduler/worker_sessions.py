@@ -4,10 +4,14 @@ A program must never run twice, so the leader takes nothing from a worker that m
 session whose terms name keepers ends by their proof (`keeper_reports`). Any other one is a lease
 of the leader, and `store.leases` has the rules by which it ends.
 
-A session is closed at once if its worker has seen that no process is left: when it names the
+A session is closed early if its worker has seen that no process is left: when it names the
 session in `replaces`, or when it is leaving and all of its instances have ended. It is also
 closed once the observers have proved that its short lease has ended (`observer`), or an operator
 has confirmed that its host is off.
+
+**A node has one session at a time.** Another one waits until that is closed, because it may be a
+clone's. A worker cannot notice that its whole memory was cloned, and one without `features.CLONES`
+notices no clone at all. So `replaces` closes no session that has renewed since.
 
 While a session's record has an extension, the timeout is `EXTENDED_TIMEOUT_S`. Only a request with
 a higher number changes that record, and replies show the record, not the request. So the worker
@@ -25,7 +29,15 @@ from typing import Final
 
 import msgspec
 
-from muster_protocol.programs.exchange import Fit, HostData, InstanceState, Phase, WorkerRenewal
+from muster_protocol.programs.exchange import (
+    IDLE_RENEW_INTERVAL_S,
+    RENEW_INTERVAL_S,
+    Fit,
+    HostData,
+    InstanceState,
+    Phase,
+    WorkerRenewal,
+)
 from muster_protocol.programs.failover import EXTENDED_TIMEOUT_S, HEARTBEAT_INTERVAL_S
 from muster_protocol.programs.images import HostImage, ImageLookup
 from muster_protocol.programs.orders import RecentOrders
@@ -49,6 +61,9 @@ them at once, also agents with slow imports."""
 
 OVERDUE_AFTER_S: Final = EXPIRY_TIMEOUT_S - CHECK_AHEAD_S
 """Even an idle worker renews sooner. After this time, the leader asks the keepers about it."""
+
+WAITING_TIMEOUT_S: Final = 3 * RENEW_INTERVAL_S
+"""A new session that waits for its node's open one is forgotten after this silence."""
 
 
 class HostFits:
@@ -80,6 +95,8 @@ class ReportedWorker(msgspec.Struct):
     """The volumes of programs on its host, by program."""
     images: Mapping[ImageLookup, HostImage] = {}
     sent_orders: RecentOrders = msgspec.field(default_factory=RecentOrders)
+    heard_at: float = 0.0
+    """When its newest renewal has arrived."""
 
     def update(self, renew: WorkerRenewal) -> list[str]:
         """Take a newer renewal. Returns the programs of which an instance has another phase."""
@@ -125,6 +142,8 @@ class WorkerSessions:
         self.reports = KeeperReports()
         self.silent: dict[str, None] = {}
         """The open sessions that have had no reply for the ordinary timeout. They get nothing."""
+        self._waiting: dict[str, float] = {}
+        """The new sessions that cannot open, because their node has another one, and since when."""
         self._ended_at: dict[str, float | None] = {}
         """The results of `ran_until` for the sessions that this leader has closed."""
         self._expiry = LeaseExpiry(now=now)
@@ -147,6 +166,7 @@ class WorkerSessions:
             self._replies = HostFits(renew.fits)
         # Most hosts give the same answers. They share one object, which saves memory and time.
         worker.answers = self._replies
+        worker.heard_at = now
         renew = msgspec.structs.replace(renew, fits=self._replies.fits)
         self.changed.update(dict.fromkeys(worker.update(renew)))
         return True
@@ -163,6 +183,11 @@ class WorkerSessions:
     def unanswered_s(self, session: str, now: float) -> float:
         """For how long no leader has replied to this session, at least."""
         return self._expiry.unanswered_s(session, now)
+
+    def contested_s(self, node: str, now: float) -> float:
+        """For how long a new session has waited until the open one of this node is closed."""
+        waiting = self._waiting.items()
+        return now - min((at for key, at in waiting if self.workers[key].node == node), default=now)
 
     def is_hanging(self, session: str) -> bool:
         """Whether the newest renewal of this session says that its host's disk hangs."""
@@ -251,15 +276,25 @@ class WorkerSessions:
             if worker.has_left:
                 self._expiry.end([session])
                 self.left[session] = None
-            # Only sessions of its own host: a worker cannot know whether others still run
-            # instances.
-            replaced = worker.renew.replaces
-            self._expiry.end(old for old in replaced if self._is_of(worker.node, old, stored))
+            for old in worker.renew.replaces:
+                # Only sessions of its own host: a worker cannot know whether others still run
+                # instances.
+                if self._is_of(worker.node, old, stored) and self._is_replaced(old, session, now):
+                    self._expiry.end([old])
         closing = [session for session in self._expiry.ending if session in stored]
         for session in closing:  # a recovered store may lack the terms of a session
             ran_until = now if records.is_held else self.ran_until(session, stored, now)
             self._ended_at.setdefault(session, ran_until)
         return closing
+
+    def _is_replaced(self, old: str, new: str, now: float) -> bool:
+        """Whether `old` has missed a renewal, and has sent none since `new` reported its end."""
+        worker = self.workers.get(old)
+        if worker is not None and worker.heard_at > self._waiting.get(new, now) + RENEW_INTERVAL_S:
+            return False
+        is_idle = worker is not None and not worker.states
+        interval_s = IDLE_RENEW_INTERVAL_S if is_idle else RENEW_INTERVAL_S
+        return self.unanswered_s(old, now) >= interval_s + RENEW_INTERVAL_S
 
     def _end_if_over(
         self, session: str, record: WorkerSession, records: StoredPrograms, now: float
@@ -280,18 +315,35 @@ class WorkerSessions:
             self._time_out(session, record, _timeout_s(record))
 
     def to_open(
-        self, stored: Mapping[str, StoredRecord[WorkerSession]]
-    ) -> list[tuple[str, NodeId]]:
-        """New sessions, each with its node."""
-        return [
-            (session, worker.node)
+        self, stored: Mapping[str, StoredRecord[WorkerSession]], now: float
+    ) -> list[ReportedWorker]:
+        """The workers whose new sessions open with the changes of `to_close`. Of several with one
+        node, that is the one that has seen the last session end, or else the newest."""
+        new = [
+            worker
             for session, worker in self.workers.items()
             if worker.renew.is_new and session not in stored and self.may_answer(session)
         ]
+        new.sort(key=lambda each: (not stored.keys() & each.renew.replaces, -each.heard_at))
+        taken = {entry.record.node for each, entry in stored.items() if self.may_answer(each)}
+        opening = []
+        waiting, self._waiting = self._waiting, {}
+        for worker in new:
+            session = worker.renew.session
+            self._expiry.answered(session, now)  # its timeout begins when it opens
+            if worker.node in taken:
+                self._waiting[session] = waiting.get(session, now)
+            else:
+                taken.add(worker.node)
+                opening.append(worker)
+        return opening
 
     def forget(self, stored: Iterable[str], now: float) -> None:
         """Drop the reports of sessions that are closed, except those that are about to open."""
         open_sessions = set(stored)
+        for session in [*self._waiting]:
+            if now >= self.workers[session].heard_at + WAITING_TIMEOUT_S:
+                del self._waiting[session], self.workers[session]
         self.workers = {
             session: worker
             for session, worker in self.workers.items()

@@ -122,7 +122,7 @@ class ProgramCluster(WorkerHosts):
         self.late = late
         self._wall_error_s = wall_error_s
         self._reader = StoredReader()
-        self._waiting: dict[NodeId, list[tuple[WorkerMachine, object]]] = {}
+        self._waiting: dict[WorkerHost, list[tuple[WorkerMachine, object]]] = {}
         """For each host, the events that have arrived since it was suspended or paused."""
         self._jobs: dict[tuple[str, str, int, int], None] = {}
         """The jobs that have started, each with its version and its cluster. Of those at boot, each
@@ -258,6 +258,9 @@ class ProgramCluster(WorkerHosts):
         leader.pending = None
         leader.stored = self.stored()
         self._check_runs(before, leader.stored, steps)
+        nodes = [entry.record.node for entry in leader.stored.sessions.values()]
+        if len(set(nodes)) < len(nodes):
+            raise Violated("clones", f"a node has two leases at {self.heap.now:.2f}")
         self._decide(leader)
 
     def _check_runs(
@@ -393,7 +396,7 @@ class ProgramCluster(WorkerHosts):
 
     def _deliver(self, host: WorkerHost, machine: WorkerMachine, event: Any) -> None:
         """Events that arrived while a host slept come before its timers, as in a real driver."""
-        events = self._waiting.setdefault(host.node, [])
+        events = self._waiting.setdefault(host, [])
         events.append((machine, event))
         while events and not host.is_asleep:
             super()._deliver(host, *events.pop(0))

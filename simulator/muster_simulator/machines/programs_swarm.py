@@ -48,6 +48,9 @@ FOCUSES: Final = ("cut", "cut-while-starting", "suspend", "restore")
 """The fraction of runs with one of these faults alone, and with time between two of them. In the
 other runs a new leader often hides what the last one did wrong, because it waits again."""
 
+CLONED: Final = 0.3
+"""The fraction of the runs without jobs and fences in which hosts are cloned."""
+
 RESTLESS: Final = 0.1
 """The fraction of runs in which operators change something every second, and answers overtake each
 other."""
@@ -109,6 +112,9 @@ def generate_options(seed: int) -> ProgramsOptions:
     options = dataclasses.replace(
         options, clocks_jump=clocks_jump, programs=programs, fences=fences
     )
+    # A power switch would not reach a clone, which also runs the jobs at boot once more.
+    if not (fences or jobs) and random.Random(f"{seed}/clones").random() < CLONED:
+        options = dataclasses.replace(options, faults=(*options.faults, "clone"))
     if "restore" in options.faults or rng.random() < 0.5:
         return options  # no lockers: a restored backup would know only the old holders of locks
     return dataclasses.replace(options, lockers=rng.randint(2, 5))
@@ -200,6 +206,7 @@ class ProgramsRun:
             "suspend": lambda: self._sleep(is_paused=False),
             "pause": lambda: self._sleep(is_paused=True),
             "restore": self._back_up,
+            "clone": self._clone,
         }
 
     def _make_cluster(self, **options: Any) -> ProgramCluster:
@@ -279,6 +286,15 @@ class ProgramsRun:
 
     def _connect(self, host: WorkerHost) -> None:
         host.is_cut = False
+
+    def _clone(self) -> None:
+        """A clone boots, often while its original is cut off for less than a lease."""
+        if any(host.is_clone for host in self.cluster.hosts):
+            return
+        host = self._host()
+        self.cluster.clone(host, self._rng.uniform(5.0, 25.0))
+        if self._rng.random() < 0.5:
+            self._cut(host, self._rng.uniform(2.0, 12.0))
 
     def _cut_while_starting(self) -> None:
         """Isolate a host whose new session has just asked to be opened. It may get instances and

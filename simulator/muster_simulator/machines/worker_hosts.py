@@ -18,6 +18,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
 
+from muster.base.file_places import FilePlace
 from muster_protocol.effects import DeadlineReached, Effect
 from muster_protocol.programs import exchange
 from muster_protocol.programs.images import HostImage, ImageLookup, is_unresolved
@@ -67,6 +68,9 @@ class WorkerHost:
     """When the kernel kills the worker, on the boot clock."""
     sessions: tuple[str, ...] = ()
     """The sessions in the worker's file, which outlives the worker."""
+    sessions_place: FilePlace | None = None
+    """Where that file was written."""
+    is_clone: bool = False
     is_cut: bool = False
     is_asleep: bool = False
     """Suspended, or a virtual machine that is paused."""
@@ -80,6 +84,12 @@ class WorkerHost:
 
     def boot(self, now: float) -> float:
         return now * self.rate + self.boot_offset
+
+    @property
+    def place(self) -> FilePlace:
+        """The disk of a clone has the same device and inode numbers."""
+        hardware = f"{self.node} {self.is_clone}"
+        return FilePlace(f"{hardware} {self.boots}", 1, 1, hardware)
 
 
 class WorkerHosts(abc.ABC):
@@ -102,14 +112,15 @@ class WorkerHosts(abc.ABC):
 
     def start_worker(self, host: WorkerHost) -> None:
         """Start a worker on a host without one. Nothing of the last one is left."""
-        if host.machine is not None:
+        if host.machine is not None or (host.is_clone and host not in self.hosts):
             return
         assert not host.processes
         now = host.boot(self.heap.now)
+        is_proven = host.sessions_place is not None and host.place.is_same_as(host.sessions_place)
         host.machine = WorkerMachine(
             facts=exchange.HostFacts(boot=str(host.boots), booted=host.booted, gpus=host.gpus),
             fresh_id=lambda: f"{self.rng.getrandbits(128):032x}",
-            replaces=host.sessions,
+            replaces=host.sessions if is_proven else (),
             now=now,
         )
         self._deliver(host, host.machine, DeadlineReached())
@@ -131,6 +142,18 @@ class WorkerHosts(abc.ABC):
         host.boots += 1
         host.booted = self.heap.now + off_s
         self.kill_worker(host, off_s)
+
+    def clone(self, host: WorkerHost, for_s: float) -> None:
+        """Boot a copy of this host's disk on another machine, and switch that off after a time."""
+        clone = WorkerHost(host.node, host.rate, booted=self.heap.now, is_clone=True)
+        clone.sessions, clone.sessions_place = host.sessions, host.sessions_place
+        self.hosts = [*self.hosts, clone]
+        self.start_worker(clone)
+        self.heap.at(for_s, self._remove_clone, clone)
+
+    def _remove_clone(self, clone: WorkerHost) -> None:
+        self.end_worker(clone)
+        self.hosts = [host for host in self.hosts if host is not clone]
 
     def end_worker(self, host: WorkerHost) -> None:
         """The worker ends with all its processes."""
@@ -184,6 +207,7 @@ class WorkerHosts(abc.ABC):
     def _do(self, host: WorkerHost, machine: WorkerMachine, effect: Effect) -> None:
         if isinstance(effect, exchange.SendRenewal):
             host.sessions = (*effect.renew.replaces, effect.renew.session)
+            host.sessions_place = host.place
             self.send(host, machine, effect.renew)
         elif isinstance(effect, exchange.Launch):
             self._launch(host, machine, effect)

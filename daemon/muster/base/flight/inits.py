@@ -69,10 +69,16 @@ class SwimInit(msgspec.Struct, frozen=True, kw_only=True):
     boot: str
     rng: RngState
     now: float
+    placed: int = 0
 
     def build(self) -> Swim:
         return Swim(
-            config=self.config, me=self.me, rng=rng_of(self.rng), boot=self.boot, now=self.now
+            config=self.config,
+            me=self.me,
+            rng=rng_of(self.rng),
+            boot=self.boot,
+            now=self.now,
+            placed=self.placed,
         )
 
 

@@ -85,7 +85,10 @@ def _of_host(node: HealthContext) -> Iterator[Problem]:
             node, _disk(node), f"the disk of {name} is full: {node.disk_space.problem}", fix
         )
     if has_duplicate(node):
-        text = f"another node has the same id as {name}, so {name} does not vote"
+        text = (
+            f"another node has the same id as {name}, so the copy at {node.address.host} does not "
+            "vote, and runs no programs"
+        )
         yield make_problem(node, IDENTITY, text, REFUSALS["duplicate-id"][2])
     if node.refused_reload:
         file = f" {quote(node.config_path)}" if node.config_path else ""

@@ -528,12 +528,18 @@ class ProgramHandlers(LeaderHandlers):
         node = next((each for each in nodes if params.node in (each, names.get(each))), None)
         if node is None:
             raise Refused("conflict", f"no program waits until {params.node} is fenced")
-        if node == self._node.me or any(member.id == node for member in self._node.others()):
+        lease = leases.get(node)
+        # A daemon proves nothing if its worker has not seen the end of the session in question.
+        if node in waiting and any(each.node == node for each in overview.leases):
+            lease = None
+        elif not (lease is not None and lease.contested_s) and (
+            node == self._node.me or any(member.id == node for member in self._node.others())
+        ):
             reason = f"{params.node} is not off, because its musterd answers"
-            if node not in leases or contact_of(leases[node]) is not Contact.RENEWING:
+            if lease is None or contact_of(lease) is not Contact.RENEWING:
                 reason += ": start muster-worker there, or switch it off"
             raise Refused("conflict", reason)
-        if (lease := leases.get(node)) is None:
+        if lease is None:
             session = waiting[node][0].allocation.unfenced
             programs = list(dict.fromkeys(instance.name for instance in waiting[node]))
         elif lease.is_alive:

@@ -119,7 +119,8 @@ class Ack(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
     `boot` (hexadecimal) and `uptime_ms` identify the running process. They are sent only to a node
     with the same node id, so that two processes with a duplicate node id detect each other. For all
-    others they keep their defaults and cost two bytes.
+    others they keep their defaults and cost two bytes. `uptime_ms` includes the head start of an
+    original (`membership.identity`).
     """
 
     sequence: Sequence

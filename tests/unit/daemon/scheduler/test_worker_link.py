@@ -113,6 +113,8 @@ async def carrying(site: Site) -> AsyncIterator[None]:
         streams=site,
         voters=lambda: {A: ADDRESS, B: ADDRESS},
         complete=lambda renew: replace(renew, load=HostLoad(nearness=0.8)),
+        is_clone=lambda: False,
+        for_leader=lambda renew: renew,
         refresh_names=lambda _reply: None,
         renew_locally=lambda renew, send: site.taken.append(renew),
         data=site,
@@ -259,7 +261,14 @@ async def test_a_worker_that_sends_something_else_is_refused(autojump_clock: obj
     assert site.worker.is_closed
 
 
-def _link(state_dir: str = "", dial: Any = None, verdict: Any = None, here: Any = None) -> Any:
+def _link(
+    state_dir: str = "",
+    dial: Any = None,
+    verdict: Any = None,
+    here: Any = None,
+    *,
+    is_clone: bool = False,
+) -> Any:
     """An agent whose node has only this."""
     node = FakeNode(
         world=SimpleNamespace(network=SimpleNamespace(dial_here=dial), configure_keeper=None),
@@ -269,6 +278,7 @@ def _link(state_dir: str = "", dial: Any = None, verdict: Any = None, here: Any 
         config=Config(worker=WorkerSection(state_dir=state_dir)),
         verdict=verdict,
         log=print,
+        is_clone=lambda: is_clone,
     )
     return WorkerLink(node)
 
@@ -313,3 +323,14 @@ async def test_dials_back_off_once_the_lease_is_over(autojump_clock: object) -> 
             await trio.sleep(1.0)
     assert dials[8] >= 4, "every 2 s while the lease lasts"
     assert 4 <= dials[59] - dials[29] <= 7, "then every 4 to 6 s"
+
+
+async def test_a_clone_passes_on_only_the_proven_end_of_its_own_lease() -> None:
+    link = _link(is_clone=True)
+    first = WorkerRenewal(1, SESSION, True, HostFacts(boot="b"), HostLoad(), version=8)
+    ended = replace(first, replaces=("6" * 32,))
+    assert link.for_leader(first) is None
+    assert link.for_leader(replace(first, is_new=False)) is None
+    assert link.for_leader(replace(ended, version=7)) is None, "it may name the original's"
+    assert link.for_leader(ended) == replace(ended, is_leaving=True)
+    assert _link().for_leader(first) == first

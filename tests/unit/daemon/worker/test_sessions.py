@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 from pathlib import Path
 
 import pytest
@@ -27,6 +28,7 @@ async def test_the_next_worker_gets_the_sessions_of_the_last_one(tmp_path: Path)
     following = SessionFile(directory)
     assert await following.take_over(TrioClock()) == (FIRST, SECOND)
     assert following.was_killed
+    following.write((FIRST, SECOND))
     following.close()
     os.close(following.lock)
     last = SessionFile(directory)
@@ -44,7 +46,38 @@ async def test_a_worker_waits_for_the_last_one(tmp_path: Path, autojump_clock: M
 
 async def test_a_damaged_file_names_no_sessions(tmp_path: Path) -> None:
     (tmp_path / "sessions").write_bytes(b"\0\0\xff\n" + FIRST.encode() + b"\nabc\n")
-    assert await SessionFile(tmp_path).take_over(TrioClock()) == (FIRST,)
+    assert await SessionFile(tmp_path).take_over(TrioClock()) == ()
+
+
+async def _copied(tmp_path: Path, *, is_stopped: bool) -> SessionFile:
+    original = SessionFile(tmp_path / "original")
+    await original.take_over(TrioClock())
+    original.write((FIRST,))
+    if is_stopped:
+        original.close()
+    shutil.copytree(tmp_path / "original", tmp_path / "clone")
+    return SessionFile(tmp_path / "clone")
+
+
+async def test_a_clone_does_not_take_the_session_of_a_running_worker_for_over(
+    tmp_path: Path,
+) -> None:
+    """Nor after its own graceful stop, or after it has been killed."""
+    clone = await _copied(tmp_path, is_stopped=False)
+    assert await clone.take_over(TrioClock()) == ()
+    assert clone.may_be_copy
+    clone.close()
+    os.close(clone.lock)
+    second = SessionFile(tmp_path / "clone")
+    assert await second.take_over(TrioClock()) == ()
+    second.write((SECOND,))
+    os.close(second.lock)
+    assert await SessionFile(tmp_path / "clone").take_over(TrioClock()) == (SECOND,)
+
+
+async def test_a_graceful_stop_is_proof_on_any_machine(tmp_path: Path) -> None:
+    moved = await _copied(tmp_path, is_stopped=True)
+    assert await moved.take_over(TrioClock()) == (FIRST,)
 
 
 def test_files_in_memory_have_a_directory_that_nobody_can_take(tmp_path: Path) -> None:

@@ -63,6 +63,8 @@ ADDRESSES = {ME: Address("10.0.0.9", 7411)} | {
 }
 NAMES = {ME: "me", A: "node-a", B: "node-b", C: "node-c"}
 
+PLACED = 1_800_000_000
+
 
 class Bench:
     """A machine and the effects of its last event."""
@@ -930,6 +932,39 @@ def test_older_process_with_a_duplicate_id_warns_and_stays() -> None:
     assert not bench.swim.identity_conflict
     (notice,) = [n for n in bench.of(Notify) if n.event == "membership.identity.duplicate"]
     assert notice.severity is Severity.WARNING
+
+
+@pytest.mark.parametrize(("placed", "yields"), [(PLACED - 1, False), (PLACED + 1, True)])
+def test_the_later_copy_of_a_state_directory_yields_whatever_the_uptimes(
+    placed: int, yields: bool
+) -> None:
+    """The original's daemon may have restarted while its clone was running."""
+    ours, theirs = (86_400.0, 1.0) if yields else (1.0, 86_400.0)
+    me = Member(ME, "me", ADDRESSES[ME])
+    bench, other = Bench(), Bench()
+    for each, boot, since in ((bench, BOOT, placed), (other, OTHER_BOOT, PLACED)):
+        each.swim = Swim(
+            config=MembershipConfig(),
+            me=me,
+            rng=random.Random(7),
+            boot=boot,
+            now=each.now,
+            placed=since,
+        )
+    bench.now += ours
+    other.now += theirs
+    bench.hear(ME, Ping(1, ME), source=ELSEWHERE)
+    other.hear(ME, *bench.sent(Ping), source=ELSEWHERE)
+    bench.hear(ME, *other.sent(Ack), source=ELSEWHERE)
+    assert bench.swim.identity_conflict is yields
+
+
+def test_a_process_that_has_yielded_makes_no_other_yield() -> None:
+    bench, ping = a_bench_that_doubts_itself(uptime=10.0)
+    bench.hear(ME, Ack(ping.sequence, OTHER_BOOT, 20_000), source=ELSEWHERE)
+    bench.forget_effects()
+    bench.hear(ME, Ping(1, ME), source=ELSEWHERE)
+    assert bench.sent(Ack) == [Ack(1, BOOT, 0)]
 
 
 def test_record_of_our_own_past_is_refuted_and_proves_nothing() -> None:

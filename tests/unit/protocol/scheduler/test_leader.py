@@ -106,6 +106,8 @@ class Host:
         self.boots, self.booted = 1, MIDNIGHT - 1.0
         self._lives = self._number = 0
         self.at = 0.0
+        self._sessions: tuple[str, ...] = ()
+        """Those in its worker's file."""
         self._born: dict[int, float] = {}
         """When each instance has started, by epoch."""
         self.start()
@@ -114,6 +116,7 @@ class Host:
         """Another life of its worker."""
         self._lives += 1
         self.session = f"{ord(self.name):016x}{self._lives:016x}"
+        self._sessions += (self.session,)
         self.states: dict[int, InstanceState] = {}
         self.sends: dict[str, DataOrder] = {}
         self.data = {name: replace(data, replicas=()) for name, data in self.data.items()}
@@ -155,6 +158,7 @@ class Host:
             ),
             states=states,
             fits=fits,
+            replaces=self._sessions[:-1] if self._is_new else (),
             is_leaving=self._is_leaving,
             data=None if self.is_old else tuple(self.data.values()),
             version=features.VOLUME_MOVES.cluster_version if self.gpus else 0,
