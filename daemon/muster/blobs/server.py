@@ -23,6 +23,7 @@ from muster.blobs.transient import TransientBlobs
 from muster.client._blob_channel import Channel
 from muster_protocol.base.wire.framing import Decoder, encode
 from muster_protocol.blobs import messages as m
+from muster_protocol.errors import RemoteError
 
 Order = m.ServeClient | m.ServePeer | m.ServeDaemon
 
@@ -53,18 +54,23 @@ class Server:
             data, descriptors, _, _ = socket.recv_fds(self._daemon, m.PACKET_BYTES_MAX, 1)
             if not data:
                 return
-            packet = _PACKETS.decode(data)
-            sock = socket.socket(fileno=descriptors[0]) if descriptors else None
-            if isinstance(packet, m.Dialed):
-                self._peers.dialed(packet, sock)
-            elif sock is None:
-                sys.stderr.write("the blob server drops a connection: too many open files\n")
-            else:
-                try:
-                    threading.Thread(target=self._serve, args=(packet, sock), daemon=True).start()
-                except RuntimeError as error:
+            sock = None
+            try:
+                sock = _socket_of(descriptors)
+                self._take(_PACKETS.decode(data), sock)
+            except (RemoteError, OSError, RuntimeError) as error:  # the last: no thread starts
+                with contextlib.suppress(OSError):  # a full disk must not end the other transfers
                     sys.stderr.write(f"the blob server drops a connection: {error}\n")
+                if sock is not None:
                     Channel(sock).close()
+
+    def _take(self, packet: Order | m.Dialed, sock: socket.socket | None) -> None:
+        if isinstance(packet, m.Dialed):
+            self._peers.dialed(packet, sock)
+        elif sock is None:
+            raise OSError("too many open files")
+        else:
+            threading.Thread(target=self._serve, args=(packet, sock), daemon=True).start()
 
     def _serve(self, order: Order, sock: socket.socket) -> None:
         if isinstance(order, m.ServeClient):
@@ -74,6 +80,15 @@ class Server:
             Session(channel).serve(self._of_peers, self._host, lifetime_s=2 * REUSE_S)
         else:
             Session(Channel(sock)).serve(self._of_daemon, self._host)
+
+
+def _socket_of(descriptors: list[int]) -> socket.socket | None:
+    """Errors: OSError if the descriptor is no socket."""
+    try:
+        return socket.socket(fileno=descriptors[0]) if descriptors else None
+    except OSError:
+        os.close(descriptors[0])
+        raise
 
 
 def main() -> None:

@@ -2,6 +2,9 @@
 
 The first frame of a connection names its purpose (`worker.messages`). Only the newest connection
 for renewals is used: after a restart of the daemon, the old one may look alive for a while.
+
+All programs end with the worker, so no connection may end it. `Server._serve` is the one place that
+catches the errors of all purposes. After a failed accept, trio tries again.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ import os
 import pwd
 import socket
 import struct
+import traceback
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Final
@@ -60,6 +64,8 @@ SOCKET_POLL_INTERVAL_S: Final = 2.0
 
 FLUSH_POLL_INTERVAL_S: Final = 0.01
 """How often `flush` checks whether the renewal has left."""
+
+TRACEBACK_FRAMES_MAX: Final = 8
 
 _CREDENTIALS: Final = struct.Struct("3i")
 """struct ucred: process, user, group."""
@@ -149,38 +155,45 @@ class Server(msgspec.Struct, eq=False, kw_only=True):
         return listener
 
     async def _serve(self, stream: trio.SocketStream) -> None:
-        frames = Frames(stream)
         try:
-            first = None
-            with self.clock.move_on_after(HELLO_TIMEOUT_S):
-                first = await frames.receive()
-            if first is None:  # no purpose came, or the connection was closed
-                return
-            hello = HELLOS.decode(first)
-            purpose = hello.purpose
-            if purpose == "logs":
-                await self._serve_output(frames)
-                return
-            if purpose == "status":
-                await frames.send(encode(self.status()))
-                return
-            _check_user(stream)  # the other purposes decide what runs here
-            if purpose in ("agents", "scope"):
-                await self.serve_agents(frames, hello)
-            else:
-                services = {
-                    "data": self.serve_volume,
-                    "code": self.serve_code,
-                    "archives": self.serve_archive,
-                    "exec": self.serve_exec,
-                    "files": self.serve_files,
-                    "renewals": self._exchange,
-                }
-                await services[purpose](frames)
+            await self._serve_purpose(Frames(stream))
         except* RemoteError as errors:
             self.logger.warning("connection.refused", why=str(first_of(errors)))
-        except* trio.BrokenResourceError:
+        except* (trio.BrokenResourceError, ConnectionError):
             pass  # the daemon has closed it
+        except* OSError as errors:
+            self.logger.warning("connection.failed", why=str(first_of(errors)))
+        except* Exception as errors:  # noqa: BLE001 (a bug in one connection must end no program)
+            lines = traceback.format_exception(first_of(errors), limit=-TRACEBACK_FRAMES_MAX)
+            self.logger.error("connection.failed", why="".join(lines))
+
+    async def _serve_purpose(self, frames: Frames) -> None:
+        first = None
+        with self.clock.move_on_after(HELLO_TIMEOUT_S):
+            first = await frames.receive()
+        if first is None:  # no purpose came, or the connection was closed
+            return
+        hello = HELLOS.decode(first)
+        purpose = hello.purpose
+        if purpose == "logs":
+            await self._serve_output(frames)
+            return
+        if purpose == "status":
+            await frames.send(encode(self.status()))
+            return
+        _check_user(frames.stream)  # the other purposes decide what runs here
+        if purpose in ("agents", "scope"):
+            await self.serve_agents(frames, hello)
+        else:
+            services = {
+                "data": self.serve_volume,
+                "code": self.serve_code,
+                "archives": self.serve_archive,
+                "exec": self.serve_exec,
+                "files": self.serve_files,
+                "renewals": self._exchange,
+            }
+            await services[purpose](frames)
 
     # --- renewals ---------------------------------------------------------------------------
 
@@ -278,8 +291,9 @@ def _check_user(stream: trio.SocketStream) -> None:
 def listen(path: Path) -> socket.socket:
     """Bind the socket. The caller holds the lock of the worker's directory, so nobody listens on a
     socket that is already there. Errors: LocalError."""
-    sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    sock = None
     try:
+        sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         if not path.parent.is_dir():
             path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
             path.parent.chmod(0o755)  # whatever the umask is
@@ -297,6 +311,7 @@ def listen(path: Path) -> socket.socket:
         sock.listen()
         sock.setblocking(False)
     except OSError as error:
-        sock.close()
+        if sock is not None:
+            sock.close()
         raise LocalError(f"worker.socket {path}: {error.strerror or error}") from error
     return sock

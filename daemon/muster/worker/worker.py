@@ -2,7 +2,7 @@
 
 It runs no user's code itself, so it is never blocked for long. A timer of the kernel kills it at
 the end of its lease, and all instances die with it. An error in the worker ends it, too, because it
-could not know any more what runs here.
+could not know any more what runs here. An error in one connection ends only that (`server`).
 """
 
 from __future__ import annotations
@@ -97,6 +97,10 @@ FLUSH_TIMEOUT_S: Final = 1.0
 """The time for the last renewal to reach the daemon."""
 
 
+class MachineFailed(BaseException):
+    """An event has failed halfway. No task that has reported one may catch this."""
+
+
 class Worker:
     """Runs the instances of programs on this host."""
 
@@ -158,7 +162,7 @@ class Worker:
             now=clock.now(),
         )
         self.driver = Driver(machine, name="worker", clock=clock, perform=self._perform)
-        self._keepers = KeeperSocket(self.driver.complete, logger)
+        self._keepers = KeeperSocket(self._report, logger)
         self._open_containers(section, environ, cgroups)
         self._fetches = Fetches(
             self.commands,
@@ -170,7 +174,7 @@ class Worker:
             logger=logger,
         )
         self.volumes = Volumes(
-            section, clock=clock, report=self.driver.complete, request_stream=self._request_stream
+            section, clock=clock, report=self._report, request_stream=self._request_stream
         )
         self._drivers = self._new_drivers()
         self._admission = self._new_admission()
@@ -201,7 +205,7 @@ class Worker:
         )
         return Drivers(
             section=lambda: self._admission.section,
-            describe=self.driver.complete,
+            describe=self._report,
             clock=self.clock,
             is_running=lambda name: any(each.run.name == name for each in self._instances.values()),
             offload=self._offload,
@@ -259,7 +263,7 @@ class Worker:
             self._podman,
             Path(section.state_dir),
             section=lambda: self._admission.section,
-            report=self.driver.complete,
+            report=self._report,
             clock=self.clock,
             logger=self.logger,
         )
@@ -291,13 +295,20 @@ class Worker:
             find_runner=self._find_runner,
         )
 
+    def _report(self, event: object) -> bool:
+        """Pass an event to the machine, and carry out its effects in the caller's task."""
+        try:
+            return self.driver.complete(event)
+        except Exception as error:
+            raise MachineFailed from error
+
     def _deliver(self, message: object) -> None:
         if isinstance(message, RenewalReply):
             self.containers.host_address = message.address
             self._firewall.admit(message.members)
         elif isinstance(message, KeeperNotice):
             self._keepers.configure(message.settings)
-        self.driver.complete(message)
+        self._report(message)
 
     def _request_stream(self, request: DataStreamWanted | CodeWanted) -> bool:
         return self.server.request_stream(request)
@@ -316,9 +327,7 @@ class Worker:
             self._nursery.start_soon(self._firewall.run)
             self._nursery.start_soon(self._podman_rules.run)
             self._nursery.start_soon(self.server.run, listener)
-            self._nursery.start_soon(
-                report_usage, self._instances, self.clock, self.driver.complete
-            )
+            self._nursery.start_soon(report_usage, self._instances, self.clock, self._report)
             self._nursery.start_soon(self.gpus.retry, self._report_facts)
             self._nursery.start_soon(self.commands.find_missing_users, self.clock)
             await self._finished.wait()
@@ -338,7 +347,7 @@ class Worker:
     def stop(self) -> None:
         """Stop all instances gracefully, then the worker."""
         self.is_stopping = True
-        self.driver.complete(StopRequested())
+        self._report(StopRequested())
 
     @property
     def reloading(self) -> trio.Lock:
@@ -356,7 +365,7 @@ class Worker:
 
     def _report_facts(self) -> None:
         labels = self._admission.section.labels_by_name
-        self.driver.complete(WorkerReloaded(labels, self.gpus.devices))
+        self._report(WorkerReloaded(labels, self.gpus.devices))
 
     # --- effects ----------------------------------------------------------------------------
 
@@ -373,7 +382,7 @@ class Worker:
         elif isinstance(effect, LeaseUntil):
             self._set_lease(effect.at)
         elif isinstance(effect, Launch):
-            instance = OrderedInstance(effect.run, self.driver.complete)
+            instance = OrderedInstance(effect.run, self._report)
             self._instances[effect.run.epoch] = instance
             self._nursery.start_soon(self._run_instance, instance)
         elif isinstance(effect, AskToStop):
@@ -449,7 +458,7 @@ class Worker:
 
     async def _check_admission(self, check: CheckProgram) -> None:
         if fit := await self._admission.check(check):
-            self.driver.complete(fit)
+            self._report(fit)
 
     # --- instances -----------------------------------------------------------------------------
 
@@ -473,7 +482,7 @@ class Worker:
         log.end(f"ended with {status.how}{reason}")
         self.logger.info("program.ended", name=run.name, code=status.code, why=str(status.why))
         del self._instances[run.epoch]
-        self.driver.complete(Exited(run.epoch, status.code, status.why, status.was_interrupted))
+        self._report(Exited(run.epoch, status.code, status.why, status.was_interrupted))
 
     def _find_runner(self, check: CheckProgram) -> health.RunCommand | None:
         """`run_beside` for an instance that only needs a new health check; None if there is

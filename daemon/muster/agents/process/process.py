@@ -99,7 +99,7 @@ class Process:
             self._agents.ports.node = message.node
             self._nursery.start_soon(self._load, message)
         elif isinstance(message, control.DaemonConnection):
-            (descriptor,) = array.array("i", ancillary[0][2])
+            descriptor = array.array("i", ancillary[0][2])[0] if ancillary else None
             self._nursery.start_soon(self._serve, descriptor)
         elif isinstance(message, control.CheckAgent):
             self._nursery.start_soon(self._check, message)
@@ -260,9 +260,11 @@ class Process:
             self._send, control.AgentRunning(epoch, problem, cause_of(problem))
         )
 
-    async def _serve(self, descriptor: int) -> None:
-        """Use a connection to the daemon until it ends, and ask for the next one."""
-        await self._agents.serve(SocketStream(trio.socket.socket(fileno=descriptor), THIS_HOST))
+    async def _serve(self, descriptor: int | None) -> None:
+        """Use a connection to the daemon until it ends, and ask for the next one. None: the kernel
+        has dropped it, because this process has too many open files."""
+        if descriptor is not None:
+            await self._agents.serve(SocketStream(trio.socket.socket(fileno=descriptor), THIS_HOST))
         await trio.sleep(RECONNECT_DELAY_S)
         await self._send(control.ConnectionWanted())
 

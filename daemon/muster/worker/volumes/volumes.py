@@ -337,7 +337,9 @@ class Volumes:
         if stream.is_sender and (waiter := self._awaited_streams.pop((stream.node, name), None)):
             waiter.send_nowait((stream, connection))
         elif connection is not None:
-            await self._receive(name, begin, connection)
+            with connection:  # its request may be withdrawn by now
+                if not stream.is_sender and name in self._checks:
+                    await self._receive(name, begin, connection)
 
     async def _begin_receiving(self, stream: DataStream) -> Begin:
         """Errors: LocalError if this host takes no snapshots of that program now."""

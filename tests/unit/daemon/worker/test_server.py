@@ -3,12 +3,17 @@
 
 from __future__ import annotations
 
+import errno
+import functools
 import io
 import os
+import resource
 import socket
 import stat
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 import trio
@@ -19,13 +24,15 @@ from muster.base.world import ThreadOffload, TrioClock
 from muster.runtime.lines import Frames
 from muster.worker.output.logs import Logs
 from muster.worker.server import SOCKET_POLL_INTERVAL_S, Server, listen
+from muster.worker.volumes.volumes import receive_socket
+from muster.worker.worker import MachineFailed, Worker
 from muster_protocol.base.wire.framing import encode, frame
 from muster_protocol.errors import LocalError
 from muster_protocol.limits import FRAME_BYTES_MAX
 from muster_protocol.programs.exchange import HostFacts, HostLoad, Poke, WorkerRenewal
 from muster_protocol.programs.failover import DaemonNotice
 from muster_protocol.types import NodeId
-from muster_protocol.worker.messages import DataStream, WorkerHello, WorkerStatus
+from muster_protocol.worker.messages import DataStream, LogsWanted, WorkerHello, WorkerStatus
 
 RENEW = WorkerRenewal(1, "1" * 32, True, HostFacts("boot"), HostLoad())
 
@@ -111,6 +118,87 @@ async def test_nonsense_ends_a_connection_and_not_the_worker(talk: Talk, message
     assert await talk.answer(*messages) == b""
     assert talk.log_text.getvalue().count("connection.refused") == 1
     assert await talk.answer(*messages) == b""
+
+
+@pytest.mark.parametrize("purpose", ["data", "code", "archives", "exec", "files", "agents"])
+@pytest.mark.parametrize(
+    ("error", "logged"),
+    [
+        (ConnectionResetError(), ""),
+        (OSError(errno.EMFILE, "Too many open files"), "Too many open files"),
+        (ExceptionGroup("", [KeyError("wiki"), trio.BrokenResourceError()]), "KeyError"),
+    ],
+)
+async def test_no_error_of_a_connection_ends_the_worker(
+    talk: Talk, purpose: Any, error: Exception, logged: str
+) -> None:
+    async def fail(*_: object) -> None:
+        raise error
+
+    for name in ("volume", "code", "archive", "exec", "files", "agents"):
+        setattr(talk.server, f"serve_{name}", fail)
+    assert await talk.answer(WorkerHello(purpose)) == b""
+    assert logged in talk.log_text.getvalue()
+    assert bool(logged) == bool(talk.log_text.getvalue())
+    assert await talk.answer(WorkerHello("status"))
+
+
+async def test_a_daemon_dies_before_it_has_passed_a_socket(talk: Talk) -> None:
+    """It leaves the worker's reply unread, so the kernel resets the connection."""
+    has_replied = trio.Event()
+
+    async def serve(frames: Frames) -> None:
+        await frames.send(b"reply")
+        has_replied.set()
+        await receive_socket(frames.stream)
+
+    talk.server.serve_volume = serve
+    async with await trio.open_unix_socket(talk.path) as daemon:
+        await daemon.send_all(frame(encode(WorkerHello("data")), bytes_max=FRAME_BYTES_MAX))
+        await has_replied.wait()
+    await trio.testing.wait_all_tasks_blocked()
+    assert await talk.answer(WorkerHello("status"))
+
+
+async def test_output_that_cannot_be_read_ends_only_its_reader(talk: Talk) -> None:
+    def fail(*_: object, **__: object) -> None:
+        raise OSError(errno.EIO, "Input/output error")
+
+    talk.server.offload = SimpleNamespace(run=fail)
+    assert await talk.answer(WorkerHello("logs"), LogsWanted("web")) == b""
+    assert "Input/output error" in talk.log_text.getvalue()
+
+
+async def test_a_failure_of_the_machine_ends_the_worker(
+    path: Path, listener: socket.socket
+) -> None:
+    """It could not know any more what runs."""
+    worker: Any = SimpleNamespace(driver=SimpleNamespace(complete=os.fstat))
+    with pytest.RaisesGroup(MachineFailed, flatten_subgroups=True):
+        async with trio.open_nursery() as nursery:
+            talk = Talk(path, listener, nursery)
+            talk.server.deliver = functools.partial(Worker._report, worker)
+            await talk.answer(WorkerHello("renewals"))
+            await trio.testing.wait_all_tasks_blocked()
+            nursery.cancel_scope.cancel()
+
+
+async def test_a_worker_without_free_descriptors_serves_on_later(
+    talk: Talk, autojump_clock: trio.testing.MockClock
+) -> None:
+    """It can neither accept a connection, nor make its deleted socket again."""
+    await trio.testing.wait_all_tasks_blocked()
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with socket.socket(socket.AF_UNIX) as waiting:
+        waiting.connect(str(talk.path))
+        talk.path.unlink()
+        resource.setrlimit(resource.RLIMIT_NOFILE, (3, limits[1]))
+        try:
+            await trio.sleep(2 * SOCKET_POLL_INTERVAL_S)
+        finally:
+            resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+    await trio.sleep(2 * SOCKET_POLL_INTERVAL_S)
+    assert await talk.answer(WorkerHello("status"))
 
 
 async def test_the_socket_is_made_again_when_somebody_deletes_it(

@@ -24,7 +24,7 @@ from muster.worker.instances import AddressOnly, ExitStatus, OrderedInstance
 from muster.worker.volumes import snapshots
 from muster.worker.volumes.volumes import Volumes
 from muster_protocol.backoff import ExponentialBackoff
-from muster_protocol.base.wire.framing import encode
+from muster_protocol.base.wire.framing import encode, frame
 from muster_protocol.programs.exchange import (
     CheckProgram,
     DataKnown,
@@ -118,6 +118,20 @@ class Host:
 def host(tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch) -> Host:
     monkeypatch.setattr(snapshots, "COMMAND", (sys.executable, str(STAND_IN)))
     return Host(tmp_path, nursery)
+
+
+async def test_a_connection_that_nobody_awaits_any_more_is_closed(host: Host) -> None:
+    """It was taken for one that brings snapshots, of a volume that may be unknown."""
+    here, there = socket.socketpair()
+    ours, passed = socket.socketpair()
+    with here, ours, passed:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(host._take, there)
+            here.sendall(frame(encode(DataStream(A, "wiki", is_sender=True)), bytes_max=999))
+            await trio.lowlevel.wait_readable(here)
+            socket.send_fds(here, [b"\0"], [passed.fileno()])
+        passed.close()
+        assert ours.recv(1, socket.MSG_DONTWAIT) == b""
 
 
 async def test_other_hosts_get_snapshots_and_at_the_end_the_last_one(host: Host) -> None:
