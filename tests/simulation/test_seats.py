@@ -484,6 +484,30 @@ async def test_the_name_of_a_removed_host_is_that_of_the_one_set_up_anew(
         assert host.name not in voting(cluster)
 
 
+@pytest.mark.parametrize("wiped", [("n2", "n3"), ("n3",)])
+async def test_a_lost_quorum_names_the_voters_that_came_back_empty(
+    autojump_clock: object, wiped: tuple[str, ...]
+) -> None:
+    """A recovery is advised only if the other voters make no quorum."""
+    async with node_cluster(3) as cluster:
+        await cluster.start()
+        await cluster.founded()
+        await trio.sleep(5.0)
+        one, *others = cluster.nodes
+        for host in others:
+            await cluster.crash(host)
+        reborn = [host for host in others if host.name in wiped]
+        for number, host in enumerate(reborn):
+            host.host.disk = SimDisk(random.Random(number), path="/sim/new")
+        await cluster.start(*reborn)
+        await trio.sleep(30.0)
+        for host in (one, *reborn):
+            problem, *_ = (await ask(host, "status")).problems
+            assert f"{', '.join(wiped)} came back with an empty state directory" in problem.what
+            assert ("muster raft recover" in problem.next) is (len(wiped) == 2)
+            assert "n2" in problem.next
+
+
 async def test_a_voter_that_comes_back_with_an_empty_disk_has_its_cure_in_the_list(
     autojump_clock: object,
 ) -> None:

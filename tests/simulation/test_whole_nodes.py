@@ -346,6 +346,24 @@ async def test_a_new_node_with_another_label_says_so_by_itself(autojump_clock: o
         )
 
 
+@pytest.mark.parametrize("joins", [[], ["127.0.0.1", "127.0.0.2", "127.0.0.3"]])
+async def test_a_neighbouring_cluster_is_not_blamed_for_a_missing_host(
+    autojump_clock: object, joins: list[str]
+) -> None:
+    """The status advised copying the secret to it."""
+    async with node_cluster(3, cluster__join=joins) as cluster:
+        one, two, _ = cluster.nodes
+        await cluster.start(one, two)
+        await ask(one, "join", addresses=["127.0.0.2"])
+        await trio.sleep(15.0)
+        refusal = RemoteError("foreign-key", "another secret")
+        one.parts.channel.refusals.count(refusal, Address("127.0.0.9", 7411))
+        reason, neighbour = (await ask(one, "status")).problems
+        who = "; no member at 127.0.0.3:7411" if joins else " (n1, n2)"
+        assert reason.what == f"no cluster yet: 2 of 3 expected nodes are here{who}"
+        assert neighbour.next.startswith("nothing, if it is another cluster's")
+
+
 async def test_a_member_that_returns_with_another_label_was_not_just_stopped(
     autojump_clock: object,
 ) -> None:

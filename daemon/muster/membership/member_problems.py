@@ -6,17 +6,18 @@ agree.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from muster_protocol.base.wire.membership import MemberState
+from muster_protocol.base.wire.membership import PRESENT, MemberState
 from muster_protocol.health.event_rules import REASONS
 from muster_protocol.membership.lifeguard import REFUSED
 
 if TYPE_CHECKING:
     from muster_protocol.membership.member import MemberView
+    from muster_protocol.types import NodeId
 
 AWAY: Final = (MemberState.SUSPECT, MemberState.FAILED, MemberState.STOPPED)
 
@@ -62,6 +63,30 @@ def fix_missing(voters: Mapping[str, MemberView | None]) -> str:
     if not any(voters.values()):  # this node has not seen them since its start
         hint = "if their addresses have changed: muster join ADDRESS"
     return f"check {names} and the network; {hint}"
+
+
+def wiped_voters(missing: Mapping[NodeId, str], members: Sequence[MemberView]) -> dict[NodeId, str]:
+    """Those of the missing voters whose host answers under a new id, because it has lost its state.
+    `missing`: their names, by id."""
+    known = {member.id: member for member in members}
+    present = [each for each in members if each.state in PRESENT and each.id not in missing]
+
+    def is_wiped(voter: NodeId, name: str) -> bool:
+        old = known.get(voter)
+        if old is not None and any(each.address == old.address for each in present):
+            return True
+        is_absent = old is None or old.state not in PRESENT
+        return is_absent and any(each.name == name for each in present)
+
+    return {voter: name for voter, name in missing.items() if is_wiped(voter, name)}
+
+
+def fix_wiped(names: Iterable[str]) -> str:
+    """The fix if no quorum can return without these voters."""
+    return (
+        f"put the state directory of {', '.join(sorted(names))} back; if it is lost, make a new "
+        "cluster from the voter with the newest data: muster raft recover --help"
+    )
 
 
 def is_off(member: MemberView) -> bool:

@@ -262,6 +262,14 @@ class StatusResult(Result, frozen=True, kw_only=True):
                 return "The hosts are choosing a leader. This takes a few seconds."
             case "FOUNDING":
                 return "There is no cluster yet."
+        return self._meaning_without_quorum()
+
+    def _meaning_without_quorum(self) -> str:
+        if self.voters_reachable <= self.voters_total // 2 < self.members_alive:
+            return (
+                f"{self.name} reaches other hosts, but too few voters. So it only takes changes of "
+                "shared data, and ends programs that must not run twice."
+            )
         unresponsive = self.voters_total - self.voters_reachable - self.members_off
         others = "The others have no quorum, either."
         if unresponsive > self.voters_total // 2:

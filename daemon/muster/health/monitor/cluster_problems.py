@@ -17,7 +17,13 @@ from muster.health.monitor.node_problems import (
     make_problem,
 )
 from muster.health.monitor.own_lease import pause_problem
-from muster.membership.member_problems import Absence, classify_absence, fix_missing
+from muster.membership.member_problems import (
+    Absence,
+    classify_absence,
+    fix_missing,
+    fix_wiped,
+    wiped_voters,
+)
 from muster.store.requests import NO_VOTER_REACHED
 from muster_protocol.base import features
 from muster_protocol.base.wire.membership import PRESENT, MemberState
@@ -122,8 +128,10 @@ def why_no_quorum(node: HealthContext) -> Problem | None:
         fix = fix_missing({})
     elif verdict.standing is Standing.FOUNDING:
         for refused in _refused_peers(node):
-            return refused  # it explains more
+            if refused.severity is Severity.ERROR:
+                return refused  # it explains more
         text, fix = store.founding_hint()
+        text += _who_is_missing(node)
         fix = "muster doctor" if node.joins() else fix
     elif verdict.standing is Standing.MINORITY and verdict.bar > verdict.voters:
         text = (
@@ -132,12 +140,32 @@ def why_no_quorum(node: HealthContext) -> Problem | None:
         )
         fix = "lower partition.quorum_size on every node, and restart the nodes"
     elif verdict.standing is Standing.MINORITY:
-        here = sorted([node.name, *(member.name for member in node.others())])
-        names = ", ".join(here)
-        has = "have" if len(here) > 1 else "has"
-        text = f"{names} {has} lost the quorum: {verdict.reason}"
-        fix = _fix_voters(node, _missing_voters(node))
+        text, fix = _of_minority(node)
     return make_problem(node, QUORUM, text, fix, host="")
+
+
+def _of_minority(node: HealthContext) -> tuple[str, str]:
+    """Who has lost the quorum, and how to get it back."""
+    verdict = node.verdict()
+    here = sorted([node.name, *(member.name for member in node.others())])
+    has = "have" if len(here) > 1 else "has"
+    text = f"{', '.join(here)} {has} lost the quorum: {verdict.reason}"
+    missing = _missing_voters(node)
+    if wiped := wiped_voters(missing, node.members()):
+        text += f"; {', '.join(sorted(wiped.values()))} came back with an empty state directory"
+        if verdict.voters - len(wiped) < verdict.bar:
+            return text, fix_wiped(wiped.values())
+    return text, _fix_voters(node, {v: name for v, name in missing.items() if v not in wiped})
+
+
+def _who_is_missing(node: HealthContext) -> str:
+    """The addresses in `cluster.join` without a member. Without any, the members that are here."""
+    if not (joins := node.joins()):
+        names = sorted([node.name, *(member.name for member in node.others())])
+        return f" ({', '.join(names)})" if len(names) > 1 else ""
+    here = [node.address, *(member.address for member in node.others())]
+    missing = [str(each) for each in joins if each not in here]
+    return f"; no member at {', '.join(missing)}" if missing else ""
 
 
 def _of_replay(node: HealthContext) -> Iterator[Problem]:
@@ -174,14 +202,23 @@ def _fix_voters(node: HealthContext, missing: dict[NodeId, str]) -> str:
 
 def _refused_peers(node: HealthContext) -> list[Problem]:
     """The nodes with which this node has no connection, because one refuses the other. This is
-    harmless while there is a quorum."""
+    harmless while there is a quorum. A host of which this node has never heard may belong to
+    another cluster on the same network."""
+    discovery = node.discovery()
+    peers = (*node.members(), *(discovery.known.remembered() if discovery is not None else ()))
+    expected = [each.host for each in (*node.joins(), *(peer.address for peer in peers))]
     by_host = {}
     for cause in MISMATCH_CAUSES:  # the last one that a host has says most
         for refusals in (node.channel.refusals, node.streams.refusals):
             if (address := refusals.latest(cause, within_s=REFUSAL_WINDOW_S)) is not None:
                 _, reason, fix = REFUSALS[cause]
                 text = f"no connection to the node at {address.host}: {reason}"
-                by_host[address.host] = make_problem(node, f"refused:{address.host}", text, fix)
+                severity = Severity.ERROR
+                if address.host not in expected:
+                    fix = f"nothing, if it is another cluster's; if it should be a member: {fix}"
+                    severity = Severity.INFO
+                key = f"refused:{address.host}"
+                by_host[address.host] = make_problem(node, key, text, fix, severity=severity)
     return list(by_host.values())
 
 

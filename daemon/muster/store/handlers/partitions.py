@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from muster.membership.member_problems import fix_missing, is_off
+from muster.membership.member_problems import fix_missing, fix_wiped, is_off, wiped_voters
 from muster_protocol.base.wire.membership import MemberState
 from muster_protocol.control.store import SplitLink, SplitResult
 from muster_protocol.health.event_rules import REASONS
@@ -44,6 +44,9 @@ async def observe_partition(
     me = node.me
     now = node.clock.now()
     members = [each for each in node.members() if each.state is not MemberState.LEFT]
+    names = node.names()
+    missing = {v: names.get(v, v[:8]) for v in evidence.voters if v not in evidence.reachable}
+    wiped = wiped_voters(missing, members)
     outlooks = await _outlooks(node, members)
     flapping = quorum.flapping_members(list(_losses(node)), now=node.clock.wall())
     split = quorum.partition_seen_from(
@@ -63,7 +66,6 @@ async def observe_partition(
         is_flapping=bool(flapping),
     )
     response = quorum.response_to(split, verdict, evidence.voters)
-    names = node.names()
     result = SplitResult(
         kind=split.kind.value,
         groups=[sorted(names.get(each, each[:8]) for each in group) for group in split.groups],
@@ -80,6 +82,17 @@ async def observe_partition(
         strategy=response.strategy.value if response is not None else "",
         why=response.reason if response is not None else "",
     )
+    if verdict.voters - len(wiped) < verdict.bar and wiped:
+        reason = "too many voters have come back with an empty state directory"
+        strategy = quorum.PartitionStrategy.MANUAL_INTERVENTION.value
+        advice = fix_wiped(wiped.values())
+        return SplitResult(
+            kind=quorum.PartitionKind.NONE.value,
+            groups=[sorted(each.name for each in members if each.state is MemberState.ALIVE)],
+            strategy=strategy,
+            why=reason,
+            advice=advice,
+        )
     reachable = [names.get(voter, voter) for voter in evidence.reachable]
     is_half = 2 * len(reachable) == len(evidence.voters)
     return msgspec.structs.replace(
