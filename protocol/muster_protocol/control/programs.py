@@ -747,7 +747,7 @@ class HostRow(Result, frozen=True, kw_only=True):
 class ProgramsResult(Result, frozen=True, kw_only=True):
     """`is_held`: the programs come from a backup or a recovered cluster, and none starts before
     `programs.resume`. `is_store_full`: agents may be unable to start, or to save their states.
-    `former_hosts`: those with a lease of the former cluster, which prolongs the hold."""
+    `former_hosts`: those that may have a lease of the former cluster, which prolongs a hold."""
 
     schema: str = "muster.programs/1"
     is_held: bool

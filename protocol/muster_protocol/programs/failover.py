@@ -19,7 +19,7 @@ heartbeats. A session's record holds its `Terms`: the keepers, and the length of
    them in the record, it obeys both. So it always obeys those by which the leader judges it.
 5. **A host with a dead daemon or disk** loses its instances by eviction (`scheduler.evictions`).
 6. **A pause** is a lease that lasts until the pause's end, plus the ordinary length.
-7. **A recovered cluster** waits while it finds a living session (`scheduler.former_cluster`).
+7. **A recovered cluster** waits for each living session that it finds (`scheduler.former_cluster`).
 
 A session begins with terms without keepers, under which the leader's replies grant the lease
 (`store.leases`). It stays with them before cluster version 7, and returns to them if it does not

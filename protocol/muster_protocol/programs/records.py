@@ -97,6 +97,7 @@ FENCES: Final = "\0fences/"
 CLUSTER: Final = "\0cluster"
 RESUME: Final = "\0resume"
 FORMER_SESSIONS: Final = "\0former-sessions/"
+FORMER_HOSTS: Final = "\0former-hosts/"
 PAUSES: Final = "\0pauses/"
 PAUSE: Final = f"{PAUSES}failover"
 COMMIT_PROBE: Final = "\0probe"
@@ -877,6 +878,7 @@ DECODERS: Final[Mapping[str, Decoder[Any]]] = {
     UPDATES: Decoder(Update),
     SESSIONS: Decoder(WorkerSession),
     FORMER_SESSIONS: Decoder(WorkerSession),
+    FORMER_HOSTS: Decoder(str),
     PAUSES: Decoder(Pause),
     DRAINS: Decoder(Drain),
     MOVES: Decoder(str),

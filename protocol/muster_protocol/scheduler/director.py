@@ -85,7 +85,7 @@ class Director:
         self._withdrawals = Withdrawals()
         self._survey = Survey(self.worker_sessions, strategy)
         self._evictions = Evictions(self._survey)
-        self._former = FormerCluster(now=now)
+        self._former = FormerCluster(self._trials.cluster_version, now=now)
         self.keeper_queries = KeeperQueries(self.worker_sessions, self._evictions, self._former)
         self.outcome = Outcome()
         self._since = now
@@ -278,7 +278,8 @@ class Director:
     def _outcome(self, decision: Decision, stored: StoredPrograms) -> Outcome:
         return Outcome(
             wall=decision.wall,
-            former_hosts=tuple(self._former.living) if stored.is_held else (),
+            former_hosts=tuple(self._former.hosts),
+            heard_former_hosts=self._former.heard,
             to_fence=decision.fencing.overdue(self.worker_sessions.timeouts, decision.wall),
             notes=decision.notes,
             refused=decision.refused,
@@ -346,8 +347,10 @@ class Director:
         changes = [
             PlannedChange(Delete(SESSIONS + each, sessions[each].revision)) for each in closing
         ]
+        former = self._former.decide(stored, self.worker_sessions.workers.values(), now=now)
+        changes = former + changes
         if stored.is_held:
-            return self._former.decide(stored, now=now) + changes
+            return changes
         for worker in opening:
             record = record_bytes(self._first_record(worker, stored))
             changes.append(PlannedChange(Put(SESSIONS + worker.renew.session, record, expected=0)))

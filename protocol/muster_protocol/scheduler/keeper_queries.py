@@ -52,13 +52,12 @@ class KeeperQueries(msgspec.Struct):
     ) -> Queries:
         """The queries to send now. Call this after each decision. `fresh_id`: a random number."""
         self.deadline = math.inf
+        census = self.former.begin_round(stored, members, fresh_id, now=now)
+        queries: Queries = [(keeper, CensusQuery(me, n, stored.cluster)) for keeper, n in census]
         if not stored.is_held:
-            return self._about_closed(stored, me) + self._about_sessions(stored, me, fresh_id, now)
-        if now < self.former.due_at:
-            return []
-        query = CensusQuery(me, fresh_id(), stored.cluster)
-        former = self.former.begin_round(stored, query.round, now=now)
-        return [(keeper, query) for keeper in (*former, *map(KeeperAddress, members))]
+            queries += self._about_closed(stored, me)
+            queries += self._about_sessions(stored, me, fresh_id, now)
+        return queries
 
     def _about_closed(self, stored: StoredPrograms, me: NodeId) -> Queries:
         """Announce the sessions whose end is committed. It is enough that one keeper hears it."""
@@ -96,6 +95,6 @@ class KeeperQueries(msgspec.Struct):
     def reported(self, report: KeeperReport, *, now: float) -> bool:
         """Take an authentic report. Returns whether the leader should decide now."""
         if isinstance(report, CensusReport):
-            self.former.reported(report)
+            self.former.reported(report, now=now)
             return False
         return self.sessions.reports.reported(report, now=now)

@@ -102,11 +102,13 @@ def without_stale_reports(overview: Overview) -> Overview:
     return replace(overview, instances=tuple(map(current, overview.instances)))
 
 
-def former_workers(hosts: Iterable[str]) -> tuple[str, str]:
-    """Why these hosts keep a recovered cluster on hold, and what to do."""
+def former_workers(hosts: Iterable[str], *, is_held: bool = True) -> tuple[str, str]:
+    """What these hosts mean for a recovered cluster, and what to do."""
+    effect = "nothing starts" if is_held else "programs may run twice"
+    fix = "stop muster-worker there, or let that host rejoin: muster raft recover --help"
     return (
-        f"nothing starts while a worker of the former cluster runs on {', '.join(sorted(hosts))}",
-        "stop muster-worker there, or let that host rejoin: muster raft recover --help",
+        f"{effect} while a worker of the former cluster runs on {', '.join(sorted(hosts))}",
+        f"{fix}; if it is off: muster fence --confirmed HOST",
     )
 
 
@@ -134,6 +136,10 @@ def lease_problems(
 ) -> Iterator[Problem]:
     """Programs on hosts that do not renew, and hosts that ignore a pause. `present`: the nodes
     whose daemon answers. `full`: the hosts whose state disks are full."""
+    if not overview.is_held and overview.former_hosts:
+        former = (names.get(node, node[:8]) for node in overview.former_hosts)
+        text, fix = former_workers(former, is_held=False)
+        yield Problem("former-workers", "", Severity.ERROR, text, fix, wall)
     for lease in overdue_leases(overview):
         name = names.get(lease.node, lease.node[:8])
         if lease.contested_s or not (programs := ", ".join(programs_under(overview, lease))):

@@ -26,6 +26,7 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     alerts: tuple[ClusterSignal, ...] = ()
     """Signals to publish, besides those of the decision's changes."""
     to_fence: Mapping[str, UnresponsiveHost] = {}
+    heard_former_hosts: tuple[NodeId, ...] = ()
     former_hosts: tuple[NodeId, ...] = ()
     """The hosts whose workers still have a session of a former cluster."""
     shortages: Mapping[str, Shortage | None] = {}

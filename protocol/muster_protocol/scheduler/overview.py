@@ -282,7 +282,7 @@ class Overview(msgspec.Struct, frozen=True, array_like=True, tag=5):
     leases: tuple[LeaseView, ...] = ()
     pause: StoredRecord[Pause] | None = None
     former_hosts: tuple[NodeId, ...] = ()
-    """While the programs are on hold: the hosts that still run those of the former cluster."""
+    """The hosts that may still run the programs of the former cluster."""
     stamp: Stamp | None = None
     """For `OverviewRequest.receipt`. None if the list has to expire."""
     proxies: Proxies = Proxies()
@@ -290,6 +290,8 @@ class Overview(msgspec.Struct, frozen=True, array_like=True, tag=5):
     """For `OverviewRequest.routes`: a front serves, so the issuer may order certificates."""
     jobs: tuple[JobView, ...] = ()
     databases: dict[str, Database] = {}
+    heard_former_hosts: tuple[NodeId, ...] = ()
+    """Those of `former_hosts` whose worker a keeper has just heard."""
 
 
 OVERVIEWS: Final[Decoder[Overview]] = Decoder(Overview)

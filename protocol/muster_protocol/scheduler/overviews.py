@@ -145,6 +145,7 @@ class Overviews(msgspec.Struct):
             pause=stored.pause,
             jobs=tuple(job_views(stored, states, notes, outcome.wall)),
             former_hosts=outcome.former_hosts,
+            heard_former_hosts=outcome.heard_former_hosts,
         )
 
     def _lease(self, session: str, stored: StoredPrograms, now: float) -> LeaseView:

@@ -32,6 +32,7 @@ from muster_protocol.programs.records import (
     DECODERS,
     DRAINS,
     FENCES,
+    FORMER_HOSTS,
     FORMER_SESSIONS,
     MOVES,
     PAUSE,
@@ -95,6 +96,8 @@ class StoredPrograms(msgspec.Struct, frozen=True):
     """They are applied to `allocations` already."""
     listed: Mapping[str, StoredRecord[ListedPorts]] = {}
     former_sessions: Mapping[str, StoredRecord[WorkerSession]] = {}
+    former_hosts: Mapping[str, StoredRecord[str]] = {}
+    """By node: those that may still run a worker of a former cluster, with the `home` of then."""
     pause: StoredRecord[Pause] | None = None
     jobs: Mapping[tuple[str, str], StoredRecord[MemberJob]] = {}
     """By group and member."""
@@ -189,6 +192,7 @@ class StoredReader:
             listed=listings[LISTED].entries,
             rollouts=listings[ROLLOUTS].entries,
             former_sessions=listings[FORMER_SESSIONS].entries,
+            former_hosts=listings[FORMER_HOSTS].entries,
             pause=listings[PAUSES].entries.get(PAUSE.removeprefix(PAUSES)),
         )
         return self._stored

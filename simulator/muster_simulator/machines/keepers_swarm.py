@@ -255,7 +255,7 @@ class KeepersRun(FailoverRun):
         cluster = self.cluster
         survivors = self._some_hosts()[: self._rng.choice((1, 1, 2))]
         cluster.restore(self._backup)
-        cluster.change(Raise(features.KEEPERS.cluster_version))
+        cluster.change(Raise(features.FORMER_WORKERS.cluster_version))
         for host in cluster.hosts:
             cluster.end_daemon(host)
         for host in survivors:
@@ -276,3 +276,11 @@ class KeepersRun(FailoverRun):
             for host in others:
                 cluster.reboot(host)
             self._wait(BOOT_S / 2)
+        elif self._rng.random() < 0.5:  # the survivors lose the network, and hear nobody
+            paths = [(one.node, other.node) for one in survivors for other in others]
+            cluster.cut = dict.fromkeys([*paths, *(path[::-1] for path in paths)])
+            self._wait(15.0)
+            if self._rng.random() < 0.5:
+                self._elect()
+                self._wait(40.0)
+            cluster.cut = {}

@@ -238,7 +238,9 @@ def _resume(args: argparse.Namespace, context: Context) -> int:
     if listed.is_held:
         context.terminal.note(YOUR_WORD)
     if listed.former_hosts:
-        context.terminal.note("; ".join(former_workers(listed.former_hosts)))
+        context.terminal.note(
+            "; ".join(former_workers(listed.former_hosts, is_held=listed.is_held))
+        )
     if rows and not args.yes and not context.is_confirmed("Start all programs?"):
         return Exit.FAILED
     result = context.client.programs.resume()

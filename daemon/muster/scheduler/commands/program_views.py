@@ -81,7 +81,8 @@ def programs(result: ProgramsResult) -> list[Block]:
     if result.former_hosts:
         from muster_protocol.scheduler.lease_status import former_workers
 
-        held.append(Styled("; ".join(former_workers(result.former_hosts)), "warn"))
+        former = former_workers(result.former_hosts, is_held=result.is_held)
+        held.append(Styled("; ".join(former), "warn"))
     if result.is_store_full:
         held.append(Styled("the store is full, so agents may stand still: muster status", "warn"))
     if not result.programs:

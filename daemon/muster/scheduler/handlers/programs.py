@@ -523,6 +523,12 @@ class ProgramHandlers(LeaderHandlers):
         # A lease with the first terms ends within seconds, and an older leader would not close it.
         leases = {each.node: each for each in overview.leases if each.terms.number}
         names = self._node.names()
+        for former in overview.former_hosts:
+            if params.node in (former, names.get(former, former[:8])):
+                if former in overview.heard_former_hosts:
+                    raise _still_heard(params.node)
+                await self._confirm(former, self._node.cluster_identity.cluster, caller)
+                return DoneResult(message=f"the former worker of {params.node} counts as ended")
         # A reinstalled host has a second node of the same name, which renews.
         nodes = (*waiting, *sorted(leases, key=lambda each: -leases[each].unanswered_s))
         node = next((each for each in nodes if params.node in (each, names.get(each))), None)
@@ -543,20 +549,27 @@ class ProgramHandlers(LeaderHandlers):
             session = waiting[node][0].allocation.unfenced
             programs = list(dict.fromkeys(instance.name for instance in waiting[node]))
         elif lease.is_alive:
-            reason = f"{params.node} is not off, because a keeper has just heard its worker"
-            raise Refused("conflict", f"{reason}: switch it off, and repeat this after 10 s")
+            raise _still_heard(params.node)
         elif contact_of(lease) is Contact.RENEWING:
             reason = f"{params.node} may have renewed its lease {lease.unanswered_s:.0f} s ago"
             raise Refused("conflict", f"{reason}: repeat this when it has been silent for 10 s")
         else:
             session = lease.session
             programs = programs_under(overview, lease)
-        self._audit.command(caller, "fence", {"node": node, "confirmed": True})
-        fence = Fence(session=session, wall=self._clock.wall())
-        await StoredRecords(self._node).write(FENCES + node, record_bytes(fence))
+        await self._confirm(node, session, caller)
         if not programs:
             return DoneResult(message=f"{params.node} counts as off; it had no programs")
         return DoneResult(message=f"{', '.join(programs)} may start elsewhere")
+
+    async def _confirm(self, node: str, session: str, caller: Caller) -> None:
+        self._audit.command(caller, "fence", {"node": node, "confirmed": True})
+        fence = Fence(session=session, wall=self._clock.wall())
+        await StoredRecords(self._node).write(FENCES + node, record_bytes(fence))
+
+
+def _still_heard(host: str) -> Refused:
+    reason = f"{host} is not off, because a keeper has just heard its worker"
+    return Refused("conflict", f"{reason}: switch it off, and repeat this after 10 s")
 
 
 async def _read(records: StoredRecords, name: str) -> tuple[int, Program | None]:
