@@ -350,6 +350,8 @@ class Director:
         former = self._former.decide(stored, self.worker_sessions.workers.values(), now=now)
         changes = former + changes
         if stored.is_held:
+            for worker in opening:
+                worker.has_seen_hold = True
             return changes
         for worker in opening:
             record = record_bytes(self._first_record(worker, stored))
@@ -360,7 +362,7 @@ class Director:
         return changes
 
     def _first_record(self, worker: ReportedWorker, stored: StoredPrograms) -> WorkerSession:
-        if not features.CLONES.in_cluster(self._trials.cluster_version()):
+        if worker.has_seen_hold or not features.CLONES.in_cluster(self._trials.cluster_version()):
             return WorkerSession(node=worker.node)
         allocations = (entry.record for entry in stored.allocations.values())
         unfenced = {each.unfenced for each in allocations if each.node == worker.node}

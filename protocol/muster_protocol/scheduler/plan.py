@@ -128,6 +128,8 @@ class Plan:
             retained = decision.fencing.retained(allocation)
             if retained != allocation:
                 decision.write(instance, retained)
+        elif decision.fencing.is_resolved(kind.program, allocation):  # later workers cannot know
+            decision.write(instance, replace(allocation, unfenced=""))
         elif instance in self._stored.moves and decision.may_assign:
             for constraint in self._constraints[instance[0]]:
                 constraint.move_stopped(instance, allocation)

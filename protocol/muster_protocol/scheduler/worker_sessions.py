@@ -97,6 +97,8 @@ class ReportedWorker(msgspec.Struct):
     sent_orders: RecentOrders = msgspec.field(default_factory=RecentOrders)
     heard_at: float = 0.0
     """When its newest renewal has arrived."""
+    has_seen_hold: bool = False
+    """It has waited for `muster resume`, so the store may name sessions that it has forgotten."""
 
     def update(self, renew: WorkerRenewal) -> list[str]:
         """Take a newer renewal. Returns the programs of which an instance has another phase."""

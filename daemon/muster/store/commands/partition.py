@@ -126,8 +126,9 @@ def _partition_lines(partition: SplitResult, known: str) -> Iterator[render.Bloc
         yield f"{link.one}  {'--x->' if link.is_one_way else '--x--'}  {link.other}"
     if len(partition.groups) > 1 or partition.broken:
         yield ""
+    kind = _KINDS.get(partition.kind, partition.kind)
     rows = (
-        ("partition", _KINDS.get(partition.kind, partition.kind)),
+        ("partition", kind if partition.kind != "none" or partition.down else ""),
         ("down or cut off", ", ".join(name for group in partition.groups[1:] for name in group)),
         ("not running", ", ".join(partition.down)),
         ("comes and goes", ", ".join(partition.unsteady)),

@@ -14,7 +14,9 @@ from muster_protocol.programs.exchange import (
 )
 from muster_protocol.programs.records import (
     ALLOCATIONS,
+    CLUSTER,
     PROGRAMS,
+    RESUME,
     SESSIONS,
     Allocation,
     Program,
@@ -125,10 +127,30 @@ def test_a_clone_that_is_switched_off_does_not_get_the_next_lease() -> None:
 def test_a_clone_does_not_spare_its_original_the_fencing(
     worker: WorkerRenewal, is_awaited: bool
 ) -> None:
+    leader = _with_fenced_program()
+    assert leader.run(15, worker) == [NEW]
+    assert (NODE in unfenced(leader.overview())) is is_awaited
+
+
+def test_a_stopped_program_does_not_get_a_host_fenced_that_has_come_back() -> None:
+    leader = _with_fenced_program(is_wanted=False)
+    leader.run(15, SUCCESSOR)
+    assert leader.run(15, replace(STRANGER, session=THIRD, replaces=(NEW,))) == [THIRD]
+    assert not leader.stored.sessions[THIRD].record.may_be_clone
+
+
+def test_an_old_backup_gets_no_host_fenced_that_has_waited_for_the_resume() -> None:
+    leader = _with_fenced_program()
+    leader.apply(Put(CLUSTER, b"former"))
+    leader.apply(Put(RESUME, b"c"))
+    assert leader.run(35, STRANGER) == [NEW]
+    assert not unfenced(leader.overview())
+
+
+def _with_fenced_program(*, is_wanted: bool = True) -> Leader:
     leader = Leader(timeout_s=10.0)
-    program = Program(task=Task(command=("x",)), fence=True)
+    program = Program(task=Task(command=("x",)), fence=True, is_wanted=is_wanted)
     leader.apply(Put(PROGRAMS + "web", record_bytes(program)))
     allocation = Allocation(session=OLD, node=NODE, unfenced=OLD)
     leader.apply(Put(f"{ALLOCATIONS}web/0", record_bytes(allocation)))
-    assert leader.run(15, worker) == [NEW]
-    assert (NODE in unfenced(leader.overview())) is is_awaited
+    return leader
