@@ -135,14 +135,15 @@ def test_bad_releases_in_a_row_cost_one_host(monkeypatch, tmp_path, seed):
 
 
 def test_instances_leave_excluded_hosts_one_after_the_other(monkeypatch):
+    monkeypatch.setattr(deployments, "HOSTS", ("h0", "h1", "h2", "h3"))
     cluster = deployments.Deployments(monkeypatch)
     release = deployments.Release(1, replicas=2)
     assert cluster.deploy(release, "--on", "h0", "--on", "h1").code == 0
-    assert cluster.deploy(release, "--on", "h2", "--detach").code == 0
+    assert cluster.deploy(release, "--on", "h2,h3", "--detach").code == 0
     for _ in range(600):
         cluster.run(0.05)
         assert cluster.serving()
-    assert "h2" in cluster.running()
+    assert sorted(cluster.running()) == ["h2", "h3"]
 
 
 def migrating(monkeypatch, directory, takes_s=90, head=""):

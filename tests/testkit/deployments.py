@@ -106,6 +106,8 @@ class Deployments:
         """Answer a request of a command."""
         if method == "whoami":
             raise Unsupported("there are no roles here")
+        if method == "status":  # it only opens the connection, and this client has none
+            return None
         if method == "info":
             return SimpleNamespace(member=SimpleNamespace(name=params["node"]))
         if method == "members":
