@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
 import trio
 from cryptography import x509
+from msgspec.structs import replace
 
 from muster.ingress import accounts, caddy, storage
 from muster.ingress.instance import Instance
@@ -110,11 +112,21 @@ class Subscriber:
             return
         self.thumbprint = index.thumbprint
         for name, each in (await _fetch(instance, index, self.certificates)).items():
-            await trio.to_thread.run_sync(storage.write_certificate, self._folder / name, each)
+            served = _without_renewal_info(each)
+            await trio.to_thread.run_sync(storage.write_certificate, self._folder / name, served)
             if (old := self.certificates.get(name, each)) != each:
                 self.needs_new_caddy |= not is_timely(*validity(old), wall=instance.clock.wall())
             self.certificates[name] = each
         self.is_ready.set()
+
+
+def _without_renewal_info(certificate: Certificate) -> Certificate:
+    """With the CA's advice on when to renew (ARI, RFC 9773), each handshake would soon try to
+    refresh that at the front's closed port, and log an error."""
+    metadata = json.loads(certificate.metadata)
+    if isinstance(metadata, dict) and isinstance(of_issuer := metadata.get("issuer_data"), dict):
+        of_issuer.pop("renewal_info", None)
+    return replace(certificate, metadata=json.dumps(metadata).encode())
 
 
 def validity(certificate: Certificate) -> tuple[float, float]:

@@ -1,5 +1,6 @@
 """Certificates on their way from the issuer's volume to a front."""
 
+import json
 import time
 from types import SimpleNamespace
 
@@ -37,14 +38,14 @@ def host(store, directory):
     )
 
 
-def order(issuer, age_days):
+def order(issuer, age_days, metadata=b"{}"):
     file = issuer.storage.with_suffix(".pem")
     leaf, _ = write_chain(file, leaf=(-age_days, 90 - age_days))
     certificate = Certificate(
         authority=issuer.folder.parent.name,
         chain=leaf.public_bytes(Encoding.PEM),
         key=file.read_bytes(),
-        metadata=b"{}",
+        metadata=metadata,
     )
     storage.write_certificate(issuer.folder, certificate)
     return certificate
@@ -89,3 +90,16 @@ async def test_only_an_early_or_late_renewal_needs_a_new_caddy(tmp_path, age_day
         await front.update()
     assert storage.read_certificate(tmp_path / "b" / NAME).chain == newest.chain
     assert front.needs_new_caddy == restarts
+
+
+async def test_only_the_issuer_keeps_the_renewal_information(tmp_path):
+    store = Store()
+    issuer, successor, front = (host(store, tmp_path / name) for name in "abc")
+    plain = {"sans": [NAME], "issuer_data": {"url": "https://ca.test/1"}}
+    whole = plain | {"issuer_data": plain["issuer_data"] | {"renewal_info": {"_retryAfter": ""}}}
+    order(issuer, 1, json.dumps(whole).encode())
+    await Publisher(issuer).publish([NAME])
+    await Publisher(successor).take_back()
+    await Subscriber(front, front.storage).update()
+    assert json.loads(storage.read_certificate(front.storage / NAME).metadata) == plain
+    assert json.loads(storage.read_certificate(successor.folder).metadata) == whole
