@@ -18,6 +18,7 @@ import pytest
 
 from muster import Container, Forbidden, Program, Route, Task, UsageError
 from muster.client.blocking import Client
+from muster.ingress.haproxy_config import HEADER_BYTES_MAX, HEADERS_MAX
 from muster.node.commands.local_cluster import wait_for
 from muster_protocol.programs.exchange import EXPIRY_TIMEOUT_S
 from muster_protocol.programs.ingress import HEALTH_PATH, IngressReport
@@ -69,6 +70,19 @@ def test_requests_wait_through_moves_trials_and_a_failover(make_cluster):
         hashlib.sha256(b"x" * 100_000).hexdigest()
     }
     assert sorted(sites.ledger.read_text().split()[1::2]) == sorted(answers)
+
+
+def test_the_most_headers_that_are_promised_pass_in_both_directions(make_cluster):
+    sites = Sites(make_cluster(1))
+    sites.enable("--internal", "*")
+    sites.trust_ingress()
+    sites.run("shop", 18000)
+    lines = b"".join(b"X-%03d: %s\r\n" % (n, b"x" * 247) for n in range(HEADERS_MAX - 1))
+    assert HEADER_BYTES_MAX - 300 < len(lines) < HEADER_BYTES_MAX
+    with sites.connect("shop.test") as connection, connection.makefile("rb") as response:
+        connection.sendall(b"GET /headers HTTP/1.1\r\nHost: shop.test\r\n%s\r\n" % lines)
+        assert b" 200 " in response.readline()
+        assert lines in b"".join(iter(response.readline, b"\r\n"))
 
 
 def test_requests_wait_for_instances_that_start_slowly_and_for_a_member(make_cluster, tmp_path):

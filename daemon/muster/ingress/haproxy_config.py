@@ -48,6 +48,9 @@ PROXIES_MAX: Final = 3
 HEADER_BYTES_MAX: Final = 64 * 1024
 HEADERS_MAX: Final = 256
 """Each open request takes two buffers of this size. Browsers send far less."""
+OWN_HEADER_BYTES: Final = 6 * 1024
+OWN_HEADERS: Final = 32
+"""HAProxy also counts the headers that it and Caddy add, and its bookkeeping for each header."""
 
 BUFFERED_BODY_BYTES_MAX: Final = 60_000
 """Such a body leaves together with its headers. If a backend answered before it had arrived, Caddy
@@ -288,8 +291,8 @@ def configuration(
         ask=ask_descriptor,
         log=log_descriptor,
         log_format=LOG_FORMAT,
-        header_bytes=HEADER_BYTES_MAX,
-        headers=HEADERS_MAX,
+        header_bytes=HEADER_BYTES_MAX + OWN_HEADER_BYTES,
+        headers=HEADERS_MAX + OWN_HEADERS,
         body_bytes=BUFFERED_BODY_BYTES_MAX,
         health_path=HEALTH_PATH,
         connect_s=CONNECT_TIMEOUT_S,

@@ -3,9 +3,11 @@
 On the host nN, it listens on NETWORK.N. It writes each POST into the ledger, and finishes its
 requests after SIGTERM. `/drop` closes the connection without a response, and `/echo` upgrades it.
 `/invalid` answers with a space in a header's name. `/noted` enters the ledger, whatever its body.
+`/headers` answers with as many headers, and as many bytes of them, as the ingress promises to pass.
 """
 
 import hashlib
+import http.client
 import json
 import os
 import signal
@@ -14,6 +16,7 @@ import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 NAME, NETWORK, PORT, LEDGER = sys.argv[1:]
+http.client._MAXHEADERS = 1_000
 NODE = os.environ["MUSTER_NODE"]
 
 
@@ -26,6 +29,10 @@ class Handler(BaseHTTPRequestHandler):
             return
         if self.path == "/invalid":
             self.wfile.write(b"HTTP/1.1 204 OK\r\nCache-Control : no-cache\r\n\r\n")
+            return
+        if self.path == "/headers":
+            lines = b"".join(b"X-%03d: %s\r\n" % (n, b"x" * 247) for n in range(255))
+            self.wfile.write(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n%s\r\n" % lines)
             return
         if self.path == "/noted":
             with open(LEDGER, "a") as ledger:
