@@ -36,6 +36,10 @@ IDLE: Final = "\0idle/"
 EXPIRY_S_MIN: Final = 60.0
 """An agent stays awake for so long after each call."""
 
+SHORT_EXPIRY_S: Final = 7_200.0
+"""With less, an agent that goes to sleep is not saved just to drop its old replies. That save would
+begin its idle time again, a minute after its last call."""
+
 EXPIRY_S_MAX: Final = 1e9
 """The longest duration in a message."""
 

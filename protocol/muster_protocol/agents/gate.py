@@ -24,6 +24,7 @@ from typing import Any
 import msgspec
 
 from muster_protocol.agents.entries import Entries
+from muster_protocol.agents.expiry import SHORT_EXPIRY_S
 from muster_protocol.agents.state import (
     REPLIES_BYTES_MAX,
     REPLIES_MAX,
@@ -224,16 +225,18 @@ class Gate:
         self._is_dirty = True
         return self.save(wall=wall)
 
-    def rest(self, *, wall: float, is_over: bool) -> tuple[Any, ...]:
+    def rest(self, *, wall: float, is_over: bool, expiry_s: float = 0.0) -> tuple[Any, ...]:
         """An agent with a key goes to sleep, and all is saved. If its old answers take more space
         than its state, save it once more without them. `is_over`: nobody retries a call to it any
-        more. Then a blank one is deleted."""
+        more. Then a blank one is deleted. `expiry_s`: the idle time of its class, or 0."""
         self.is_paused = False
         if self.is_blank and is_over:
             self._being_saved = self._newest
             self._is_saving = True
             self._is_deleted = True
             return (Save(self._revision, b""),)
+        if 0 < expiry_s < SHORT_EXPIRY_S:
+            return self.save(wall=wall)
         size = sum(len(reply.result or b"") for reply in self._replies.values())
         are_old = all(wall - reply.wall > REPLY_RETENTION_S for reply in self._replies.values())
         self._is_dirty = are_old and size > len(self._newest.state) and not self.is_blank

@@ -239,7 +239,9 @@ class KeyedRun(AgentRun):
         if not self._rests and mailbox.is_idle:
             self._rests = True
             is_over = self._clock.now() - self.quiet_since >= self.repeated_s
-            for save in mailbox.gate.rest(wall=self._clock.wall(), is_over=is_over):
+            wall = self._clock.wall()
+            expiry_s = self._agent.own_expiry_s
+            for save in mailbox.gate.rest(wall=wall, is_over=is_over, expiry_s=expiry_s):
                 assert self._ownership is not None
                 self._do(self._ownership.save(save))
         return mailbox.gate.is_settled

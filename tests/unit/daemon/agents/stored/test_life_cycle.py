@@ -122,6 +122,21 @@ async def test_only_idle_agents_without_plans_expire_and_only_where_the_class_as
         assert [row.name for row in (await cluster.states.usage()).programs] == ["other"]
 
 
+@pytest.mark.parametrize("expiry_s", [60, 61, 300, 3_000, 7_200])
+@pytest.mark.parametrize("pause_s", [0, 7, 45])
+async def test_an_agent_expires_at_most_a_fifth_late(autojump_clock, expiry_s, pause_s):
+    async with Cluster(chat=type("Brief", (Chat,), {}, expire_after_s=expiry_s)) as cluster:
+        for _ in range(20):  # its replies outgrow its state
+            await cluster.agent("chat", "anna").call("say")
+            await cluster.agent("chat", "anna").call("count")
+        await cluster.advance(pause_s)
+        await cluster.agent("chat", "anna").call("count")
+        await cluster.advance(expiry_s - 1)
+        assert await keys_of(cluster) == ["anna"]
+        await cluster.advance(expiry_s / 5 + 1)
+        assert await keys_of(cluster) == []
+
+
 async def stop_for_a_year(cluster):
     await cluster.programs.stop("chat")
     await cluster.advance(365 * DAY)
