@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shutil
 import subprocess
@@ -77,6 +78,31 @@ def test_the_exposure_of_the_unit_stays_at_fifteen_tenths() -> None:
 def test_the_unit_does_not_restart_where_no_restart_helps() -> None:
     codes = f"RestartPreventExitStatus={daemon.EXIT_USAGE} {daemon.EXIT_STATE}\n"
     assert codes in UNIT.read_text()
+
+
+def test_the_environment_for_commands_is_written_anew_at_each_start(tmp_path: Path) -> None:
+    """This `install` refuses a pipe for a file that exists, as that of uutils 0.12 does."""
+    (script,) = re.findall(r"(?m)^ExecStartPre=.* -c '(.*command\.environment)'$", UNIT.read_text())
+    strict = 'install() { test ! -e "$6" && cat >"$6"; }; '
+    for value in ("first", "second"):
+        command = "sh", "-c", strict + script.replace("/run/", f"{tmp_path}/")
+        subprocess.run(command, env={"PATH": os.defpath, "START": value}, check=True)
+    assert "START=second" in (tmp_path / "muster-command.environment").read_text()
+
+
+@pytest.mark.skipif(shutil.which("perl") is None, reason="needs perl, as needrestart does")
+@pytest.mark.parametrize(
+    ("unit", "is_spared"),
+    [
+        *((f"muster{name}.service", True) for name in ("d", "-worker", "-keeper", "-blobs@0-7-9")),
+        ("muster-api.service", False),
+    ],
+)
+def test_needrestart_spares_what_only_an_operator_may_restart(unit: str, is_spared: bool) -> None:
+    assert "packaging/needrestart.conf" in (ROOT / "docs/operating/install.md").read_text()
+    script = "do $ARGV[0]; print grep { $ARGV[1] =~ $_ } keys %{$nrconf{override_rc}}"
+    command = "perl", "-e", script, ROOT / "packaging/needrestart.conf", unit
+    assert bool(subprocess.run(command, capture_output=True, check=True).stdout) is is_spared
 
 
 def test_the_unit_hands_over_the_secret_or_says_that_there_is_none() -> None:
