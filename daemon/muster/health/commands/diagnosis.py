@@ -325,6 +325,7 @@ def _host_findings(
     nodes = [parse_address(each.address, default_port=NODE_PORT) for each in seen]
     nodes = nodes or [*peers, *this_host.other_nodes(config, named)]
     yield check_firewall(config.worker, (each.host for each in nodes), host.uid)
+    yield this_host.check_selinux()
     access = state_directory.check_directory(directory, host.uid, runs=runs)
     yield from access
     holder = None if runs else state_directory.holder_of(directory)

@@ -35,8 +35,8 @@ class Finding(msgspec.Struct, frozen=True):
 
 CHECKS: Final = (
     "config", "secret", "control-group", "name", "addresses", "daemon", "port", "state-dir",
-    "disk-space", "disk-sync", "wall-clock", "firewall", "status", "applied", "quorum", "release",
-    "keepers", "tcp", "cluster", "udp", "mtu", "way-back", "clock-skew", "settings",
+    "disk-space", "disk-sync", "wall-clock", "firewall", "selinux", "status", "applied", "quorum",
+    "release", "keepers", "tcp", "cluster", "udp", "mtu", "way-back", "clock-skew", "settings",
     "fast-failover",
 )  # fmt: skip
 """All checks, as docs/reference/doctor-checks.md explains them. The findings have this order."""

@@ -120,6 +120,23 @@ def check_wall_clock(now: float, node: str) -> Finding:
     return ok("wall-clock", f"set to {time.strftime('%Y-%m-%d %H:%M:%S UTC', time.gmtime(now))}")
 
 
+def check_selinux(switch: Path = Path("/sys/fs/selinux/enforce")) -> Finding:
+    """`switch`: the kernel's file with the mode."""
+    try:
+        is_enforcing = switch.read_bytes().strip() == b"1"
+    except FileNotFoundError:
+        return ok("selinux", "SELinux is off")
+    except OSError as error:
+        return skip("selinux", f"{switch} cannot be read: {error.strerror}")
+    if not is_enforcing:
+        return ok("selinux", "SELinux is permissive")
+    what = (
+        "SELinux is enforcing, and muster is not tested with that: it sets no labels, so "
+        "containers may be denied their volumes, secrets and files"
+    )
+    return warn("selinux", what, "try your programs, then list the denials: ausearch -m avc")
+
+
 # --- addresses ----------------------------------------------------------------------------------
 
 

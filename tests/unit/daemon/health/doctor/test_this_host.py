@@ -206,3 +206,12 @@ def test_a_name_that_hangs_delays_no_other(monkeypatch: pytest.MonkeyPatch) -> N
     answered.set()
     assert named == [there]
     assert nameless == {"hangs": "no answer in time", "nobody": "not known"}
+
+
+@pytest.mark.parametrize(("mode", "verdict"), [(None, "OK"), ("0", "OK"), ("1", "WARN")])
+def test_only_the_enforcing_mode_of_selinux_gets_a_warning(
+    tmp_path: Path, mode: str | None, verdict: str
+) -> None:
+    if mode is not None:
+        (tmp_path / "enforce").write_text(mode)
+    assert this_host.check_selinux(tmp_path / "enforce").verdict == verdict
