@@ -182,11 +182,21 @@ def outages(records: Records) -> str:
             Times(f"{what}, three hosts, any one dies", takeovers(records)["fast", sample])
             for what, sample in (("a command", "command_s"), ("an agent", "agent_s"))
         ],
-        "PostgreSQL on a volume serves again": postgres,
+        "PostgreSQL on a volume serves again, without its latest commits": postgres,
         "writes resume after the leader's process is killed": [Times("three hosts", pauses)],
     }
-    rows = ([what, *median_and_worst(kind)] for what, kind in kinds.items())
+    rows = [[what, *median_and_worst(kind)] for what, kind in kinds.items()]
+    rows.insert(2, database_outage())
     return table("time until | median | worst recorded", rows)
+
+
+def database_outage() -> list[str]:
+    """The row for `muster postgres`. It is no benchmark, so only the manual has its means."""
+    text = (ROOT / "docs/trust/benchmarks.md").read_text(encoding="utf-8")
+    ((cuts, cells),) = re.findall(r"(?m)^\| seconds without commits, (\d+) power cuts (.+)$", text)
+    means = " and ".join(f"{mean} s" for mean in re.findall(r"([\d.]+)/", cells))
+    what = "`muster postgres` accepts commits again, and has lost none"
+    return [what, f"{means} (means of {cuts} power cuts, with two releases of Patroni)", "-"]
 
 
 def programs(records: Records) -> str:
