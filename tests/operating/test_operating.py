@@ -8,12 +8,15 @@ import re
 import shutil
 import subprocess
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from muster.base.config.load import ConfigHost, load_config
+from muster.base.histogram import Histogram
+from muster.health.handlers import metrics
 from muster.health.handlers.metrics import FAMILIES, HISTOGRAMS
 from muster_protocol.health.event_rules import KINDS
 from muster_protocol.health.sign_rules import ERROR, RULES
@@ -167,12 +170,28 @@ def test_links_within_the_runbook_lead_somewhere() -> None:
     assert set(re.findall(r"\]\(#([^)]+)\)", text)) <= anchors
 
 
-def promtool(*arguments: str) -> None:
+def promtool(*arguments: str, text: str = "") -> None:
     tool = shutil.which("promtool")
     if tool is None:
         pytest.skip("promtool is not installed (Debian: in the package prometheus)")
-    done = subprocess.run([tool, *arguments], capture_output=True, text=True, check=False, cwd=ROOT)
+    done = subprocess.run(
+        [tool, *arguments], input=text, capture_output=True, text=True, check=False, cwd=ROOT
+    )
     assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_promtool_takes_every_metric(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It checks only metrics that have a sample."""
+    sampled = [
+        replace(each, read=lambda _, each=each: [(("0.5",) * len(each.labels), 1.0)])
+        for each in FAMILIES
+    ]
+    monkeypatch.setattr(metrics, "FAMILIES", sampled)
+    histograms = [replace(each, read=lambda _: Histogram()) for each in HISTOGRAMS]
+    monkeypatch.setattr(metrics, "HISTOGRAMS", histograms)
+    text = metrics.metrics_text(None)
+    assert 'muster_program_call_seconds{program="0.5",quantile="0.5"} 1.0' in text
+    promtool("check", "metrics", text=text)
 
 
 def test_promtool_takes_the_alerts() -> None:

@@ -11,7 +11,7 @@ from muster.health.alerts.program_ends import read_program
 from muster_protocol.programs import exchange
 from muster_protocol.programs.member_jobs import jobs_of, started_names
 from muster_protocol.scheduler import member_runs
-from muster_protocol.scheduler.overview import OverviewRequest
+from muster_protocol.scheduler.overview import OverviewRequest, job_successes
 from muster_protocol.scheduler.problems import problems_of_programs
 from muster_simulator.machines.volumes import VolumeHosts
 from testkit import deployments
@@ -126,11 +126,24 @@ class Stack(deployments.Deployments):
     def job(self):
         return self.ask("programs.list").programs[0].jobs[0].copies[0]
 
-    def problems(self):
+    def overview(self):
         leader = self.hosts.leader
         now = self.hosts.heap.now
-        view = leader.director.overview(OverviewRequest(), leader.stored, self.hosts.names, now=now)
-        return {each.key: each.text for each in problems_of_programs(view, wall=now)}
+        return leader.director.overview(OverviewRequest(), leader.stored, self.hosts.names, now=now)
+
+    def problems(self):
+        problems = problems_of_programs(self.overview(), wall=self.hosts.heap.now)
+        return {each.key: each.text for each in problems}
+
+
+def test_a_member_keeps_the_time_of_its_last_success(monkeypatch, tmp_path):
+    stack = Stack(monkeypatch, tmp_path, YEARLY)
+    times = []
+    for stack.hosts.code in (0, 1):
+        stack.do("start", "web/dump")
+        stack.run(10.0)
+        times.append(job_successes(stack.overview(), stack.hosts.names)["web/dump", ""])
+    assert times[0] == times[1] > 0
 
 
 @pytest.mark.parametrize("seed", range(3))

@@ -198,7 +198,7 @@ def test_metrics_are_documented_one_by_one() -> None:
     expected = [
         (
             family.name + ("_total" if family.is_counter else ""),
-            "counter" if family.is_counter else "gauge",
+            family.kind,
             ", ".join(family.labels),
             family.help,
         )

@@ -83,6 +83,7 @@ class FakeNode:
     process_tokens: dict[str, Callable[[], ProcessRights]] = field(default_factory=dict)
     dns_fault: str = ""
     program_conditions: Mapping[str, Condition] = field(default_factory=dict)
+    job_successes: Mapping[tuple[str, str], float] = field(default_factory=dict)
     blob_problems: Sequence[Problem] = ()
     refused_reload: str = ""
     members: Callable[[], tuple[MemberView, ...]] = tuple
@@ -135,6 +136,7 @@ def copy_of(ports: Ports) -> FakeNode:
         expiring_tokens=ports.expiring_tokens,
         process_tokens=ports.process_tokens,
         program_conditions=ports.program_conditions,
+        job_successes=ports.job_successes,
         blob_problems=ports.blob_problems,
         dns_fault=ports.dns_fault,
         refused_reload=ports.refused_reload,

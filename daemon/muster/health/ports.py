@@ -105,6 +105,8 @@ class Faults(Protocol):
 
     program_conditions: Mapping[str, Condition]
     """On the leader: the condition of each service, as the health monitor has last read it."""
+    job_successes: Mapping[tuple[str, str], float]
+    """On the leader: `overview.job_successes`, from the same reading."""
 
     @property
     def refused_reload(self) -> str:

@@ -109,6 +109,7 @@ class Ports:
         # For durable blobs
         self.blob_surveys: Surveys | None = None
         self.program_conditions: Mapping[str, Condition] = {}
+        self.job_successes: Mapping[tuple[str, str], float] = {}
         self.blob_problems: Sequence[Problem] = ()
 
         # For health

@@ -41,6 +41,7 @@ __all__ = [
     "held",
     "mounts_of",
     "overlap",
+    "restarted",
     "started",
     "starts_container",
     "with_choice",
@@ -286,6 +287,12 @@ def started(program: Program, *, is_running: bool, wall: float) -> Program:
         alike_since=0,
         in_place_since=0,
     )
+
+
+def restarted(program: Program, *, wall: float, is_running: bool = False) -> Program:
+    """The record after a restart. It is like `started`, but a held schedule gets no extra run."""
+    after = started(program, is_running=is_running, wall=wall)
+    return replace(after, asked_wall=program.asked_wall) if program.is_paused else after
 
 
 def changes(before: Program, after: Program) -> list[str]:

@@ -764,6 +764,8 @@ class Allocation(Record, frozen=True, kw_only=True):
     """The `claimed_ports` of that version, from `features.PORTS` on."""
     claims: tuple[str, ...] = ()
     """Its `exclusive_claims`, from `features.KEEPERS` on."""
+    succeeded_wall: float = 0.0
+    """For a job: when a run has last succeeded, from `features.JOB_SUCCESSES` on."""
 
 
 class Update(Record, frozen=True, kw_only=True):

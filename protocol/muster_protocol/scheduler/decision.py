@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Protocol
 
+from msgspec.structs import replace
+
 from muster_protocol.base import features
 from muster_protocol.programs.conditions import Condition, condition_of
 from muster_protocol.programs.exchange import InstanceState
@@ -160,6 +162,16 @@ class Decision:
         """The stored allocation of an instance; an empty one if it has none."""
         entry = self.stored.allocations.get(instance)
         return entry.record if entry is not None else Allocation()
+
+    def has_worker(self, node: str) -> bool:
+        """Whether a node has a session, also if that has not reported to this leader yet."""
+        return node in self._nodes
+
+    def with_success(self, program: Program, allocation: Allocation) -> Allocation:
+        """The allocation of an instance that has ended, with the time if a job has succeeded."""
+        if not (program.task.once and features.JOB_SUCCESSES.in_cluster(self.cluster_version)):
+            return allocation
+        return replace(allocation, succeeded_wall=instances.last_success(allocation))
 
     def is_silent(self, instance: InstanceKey) -> bool:
         """Whether a session holds this instance that gets no orders, and whose reports are stale.

@@ -46,6 +46,9 @@ CLOCK_SKEW_S: Final = 60.0
 """A stored time may be so far ahead. The clocks of two hosts differ, and a run that one leader has
 started must not start again by the clock of the next one."""
 
+AWAY: Final = "away"
+"""In `Allocation.boot` of a job with `cron`, while the host of its slot has no worker."""
+
 
 def slots_of(program: Program, nodes: Iterable[str]) -> list[str]:
     """The slots of the instances that there should be. `nodes`: the nodes with a worker."""
@@ -99,6 +102,14 @@ def has_failed(program: Program, allocation: Allocation) -> bool:
     if ended.was_interrupted:  # and not by a user, who has started it again since
         return is_over(program, allocation) and ended.wall >= program.declared_wall
     return not program.task.once or ended.code != 0 or bool(ended.why)
+
+
+def last_success(allocation: Allocation) -> float:
+    """When a run of this job has last succeeded; 0 if none is known to have."""
+    ended = allocation.ended
+    if ended is None or ended.code != 0 or ended.why or ended.was_interrupted:
+        return allocation.succeeded_wall
+    return ended.wall
 
 
 def assigned(program: Program, allocation: Allocation, session: str, node: NodeId) -> Allocation:

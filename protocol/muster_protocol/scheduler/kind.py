@@ -65,9 +65,11 @@ class Kind(abc.ABC):
         """Correct the records of a free instance. True if it has to wait for that commit."""
         return False
 
-    def retains_allocation(self, decision: Decision, instance: InstanceKey) -> bool:
-        """Whether a free instance keeps its allocation although its slot is not wanted now."""
-        return False
+    def retained(
+        self, decision: Decision, instance: InstanceKey, allocation: Allocation
+    ) -> Allocation | None:
+        """The allocation that a free instance keeps although its slot is not wanted now, if any."""
+        return None
 
     # --- running instances ------------------------------------------------------------------
 

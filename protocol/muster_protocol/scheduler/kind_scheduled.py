@@ -4,6 +4,9 @@ Each run starts on the best host, and with the newest version. A schedule never 
 often its runs fail. A run that comes due while the last one goes on is skipped, or with
 `Program.waits` starts after it. A signal reports the runs that were missed.
 
+**A host that is away** makes up for no run of a job that runs everywhere. Its allocation stays,
+with a mark, so that the runs that it has missed are reported when it is back.
+
 **Jobs at boot** have an instance for each host. Its allocation names the newest boot that it has
 followed, so each boot brings one run, whoever leads. The allocation stays while its host is away.
 
@@ -24,7 +27,7 @@ from muster_protocol.programs.schedule import Due, ReportedMisses, run_due, why_
 from muster_protocol.programs.wording import say
 from muster_protocol.scheduler.changes import ClusterSignal
 from muster_protocol.scheduler.decision import Decision, HostSearch
-from muster_protocol.scheduler.instances import CLOCK_SKEW_S
+from muster_protocol.scheduler.instances import AWAY, CLOCK_SKEW_S
 from muster_protocol.scheduler.kind_job import Job
 from muster_protocol.scheduler.placement import Choice
 from muster_protocol.scheduler.stored import InstanceKey
@@ -79,6 +82,17 @@ class ScheduledJob(Job):
     ) -> bool:
         return False  # the next run has the new version
 
+    def retained(
+        self, decision: Decision, instance: InstanceKey, allocation: Allocation
+    ) -> Allocation | None:
+        node = NodeId(instance[1])
+        drain = decision.stored.drains.get(node)
+        is_wanted = self.program.everywhere and decision.hosts.is_member(node, self.program)
+        if not is_wanted or (drain is not None and not drain.record.boot):
+            return None
+        is_away = not decision.has_worker(node) or decision.hosts.drains(node)  # as in a shutdown
+        return replace(allocation, boot=AWAY) if is_away else None
+
     def pick_host(
         self,
         _decision: Decision,
@@ -98,6 +112,9 @@ class ScheduledJob(Job):
         if program is not self.program:
             decision.notes[instance] = say(Code.NOT_DUE)
             decision.write_program(instance[0], program)
+            return True
+        if allocation.boot == AWAY:
+            self._return(decision, instance, allocation)
             return True
         after = self._corrected_allocation(decision, instance, allocation)
         if after is not allocation:
@@ -166,6 +183,16 @@ class ScheduledJob(Job):
             )
             decision.publish(self._report_misses(decision, instance, allocation, run))
 
+    def _return(self, decision: Decision, instance: InstanceKey, allocation: Allocation) -> None:
+        """The host of this instance is back, and its runs count from now."""
+        run = run_due(replace(self.program, asked_wall=0.0), allocation, decision.wall)
+        signals = []
+        if run is not None:
+            on_host = replace(allocation, node=instance[1])
+            fields = {"runs": run.missed + 1, "why": f"{decision.hosts.name(instance[1])} was away"}
+            signals.append(decision.signal("cluster.agent.missed", instance, on_host, **fields))
+        decision.write(instance, replace(allocation, boot="", due_wall=decision.wall), *signals)
+
     def _report_misses(
         self,
         decision: Decision,
@@ -206,8 +233,10 @@ class BootJob(ScheduledJob):
     ) -> Allocation:
         return replace(super().assigned(allocation, session, node, wall, boot), boot=boot)
 
-    def retains_allocation(self, decision: Decision, instance: InstanceKey) -> bool:
-        return decision.hosts.is_member(instance[1], self.program)
+    def retained(
+        self, decision: Decision, instance: InstanceKey, allocation: Allocation
+    ) -> Allocation | None:
+        return allocation if decision.hosts.is_member(instance[1], self.program) else None
 
     def _corrected_allocation(
         self, decision: Decision, instance: InstanceKey, allocation: Allocation

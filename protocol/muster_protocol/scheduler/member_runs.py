@@ -188,6 +188,7 @@ class _Runs:
         if report.took_s is not None:  # a run that has come due since then is not skipped
             actual = replace(ended, wall=min(ended.wall, self._job.assigned_wall + report.took_s))
         after = replace(self._kind.freed(before, actual, lived_s=None), ended=ended)
+        after = decision.with_success(self._kind.program, after)
         began_wall = report.began_wall or before.due_wall
         self._job = replace(self._job, allocation=after, began_wall=began_wall)
         signals = self._kind.on_ended(decision, self._instance, before, actual)

@@ -39,7 +39,7 @@ from muster_protocol.programs.workloads import is_agent
 from muster_protocol.scheduler import gpus
 from muster_protocol.scheduler.balance import Move
 from muster_protocol.scheduler.capacity import Shortage
-from muster_protocol.scheduler.instances import has_failed
+from muster_protocol.scheduler.instances import AWAY, has_failed, last_success
 from muster_protocol.scheduler.placement import Choice
 from muster_protocol.scheduler.stored import StoredPrograms
 from muster_protocol.types import HostText, NodeId, UInt
@@ -317,6 +317,19 @@ def program_conditions(overview: Overview, wall: float) -> dict[str, Condition]:
     return {name: program_condition(programs[name], each) for name, each in found.items()}
 
 
+def job_successes(overview: Overview, names: Mapping[NodeId, str]) -> dict[tuple[str, str], float]:
+    """When each job has last succeeded, or 0. The keys are its name, and for a job that runs
+    everywhere the name of a host."""
+    overview = with_member_jobs(overview)
+    found: dict[tuple[str, str], float] = {}
+    for instance in overview.instances:
+        program = overview.programs.get(instance.name)
+        if program is not None and program.task.once:
+            key = instance.name, names.get(NodeId(instance.slot), "") if program.everywhere else ""
+            found[key] = max(found.get(key, 0.0), last_success(instance.allocation))
+    return found
+
+
 def is_gated(overview: Overview, name: str) -> bool:
     """Whether a program's version is on trial, and its replicas keep the snapshot from before."""
     rollout = overview.rollouts.get(name)
@@ -416,6 +429,8 @@ def instances_of(
         revision = entry.revision if entry is not None else 0
         if name not in stored.programs and not allocation.session:
             continue  # it is removed (`Fencing.retained`)
+        if allocation.boot == AWAY:
+            continue  # its host has no instance now
         state = states.get((allocation.session, revision))
         note = notes.get((name, slot)) or Plain(_slow_stop(stored, name, state))
         views.append(

@@ -122,10 +122,9 @@ class Plan:
         only stopped, or its kind retains it."""
         decision = self._decision
         kind = self._kinds.get(instance[0])
-        if kind is None or (
-            kind.program.is_wanted and not kind.retains_allocation(decision, instance)
-        ):
-            retained = decision.fencing.retained(allocation)
+        if kind is None or kind.program.is_wanted:
+            retained = kind.retained(decision, instance, allocation) if kind else None
+            retained = retained or decision.fencing.retained(allocation)
             if retained != allocation:
                 decision.write(instance, retained)
         elif decision.fencing.is_resolved(kind.program, allocation):  # later workers cannot know
@@ -190,6 +189,7 @@ class Plan:
             ran_until=decision.ran_until(allocation.session) if allocation.origin else 0.0,
         )
         after = kind.freed(allocation, ended, lived_s=state.age_s if state is not None else None)
+        after = decision.with_success(kind.program, after)
         lost_session = allocation.session if state is None else ""
         after = decision.fencing.marked(kind.program, after, lost_session)
         signals = []

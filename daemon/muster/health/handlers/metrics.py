@@ -44,6 +44,13 @@ class Family:
     labels: tuple[str, ...]
     read: Callable[[HealthHandlerContext], Iterable[Sample]]
 
+    @property
+    def kind(self) -> str:
+        """Its type for Prometheus, which reserves the label `quantile` for summaries."""
+        if self.is_counter:
+            return "counter"
+        return "summary" if "quantile" in self.labels else "gauge"
+
 
 def _members(node: HealthHandlerContext) -> Iterable[Sample]:
     members = node.members()
@@ -369,6 +376,9 @@ FAMILIES: Final = (
     Family("muster_program_condition", False,
            "On the leader: 1 for the condition of each service that should run, 0 for the others.",
            ("program", "condition"), _conditions),
+    Family("muster_job_last_success_timestamp_seconds", False,
+           "On the leader: the Unix time at which a job has last succeeded, or 0.",
+           ("program", "node"), lambda node: node.job_successes.items()),
     Family("muster_program_restarts", True,
            "Times that a program was started again on this host after it had failed.",
            ("program",), _programs(lambda instance: instance.restarts, max)),
@@ -478,11 +488,10 @@ def _exposed(family: Family | HistogramFamily, node: HealthHandlerContext) -> li
         buckets = _buckets(family.read(node))
         return list(exposed(family.name, "histogram", family.help, buckets))
     name = f"{family.name}_total" if family.is_counter else family.name
-    kind = "counter" if family.is_counter else "gauge"
     samples = [
         ("", zip(family.labels, labels, strict=True), value) for labels, value in family.read(node)
     ]
-    return list(exposed(name, kind, family.help, samples))
+    return list(exposed(name, family.kind, family.help, samples))
 
 
 def _buckets(histogram: Histogram | None) -> Iterator[Line]:

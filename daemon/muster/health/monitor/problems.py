@@ -32,7 +32,12 @@ from muster_protocol.scheduler.databases import database_problems
 from muster_protocol.scheduler.downtime import Downtime
 from muster_protocol.scheduler.lease_status import lease_problems, without_stale_reports
 from muster_protocol.scheduler.missed_targets import missed_targets
-from muster_protocol.scheduler.overview import Overview, OverviewRequest, program_conditions
+from muster_protocol.scheduler.overview import (
+    Overview,
+    OverviewRequest,
+    job_successes,
+    program_conditions,
+)
 from muster_protocol.scheduler.problems import problems_of_programs
 from muster_protocol.scheduler.route_problems import route_problems
 from muster_protocol.scheduler.stored import items
@@ -115,6 +120,7 @@ class SlowProblems:
                 self._led_at = now
         else:
             self._node.program_conditions = {}
+            self._node.job_successes = {}
             self._keepers = KeeperProblems()
             if standing is not Standing.ELECTING:
                 self._downtime = Downtime(was_blind=standing is not Standing.QUORATE)
@@ -133,6 +139,7 @@ class SlowProblems:
         stopped = [m.name for m in members if m.state is MemberState.STOPPED]
         names = self._node.names()
         self._node.program_conditions = program_conditions(overview, wall)
+        self._node.job_successes = job_successes(overview, names)
         problems = (
             *problems_of_programs(overview, wall=wall, failed=failed, stopped=stopped, names=names),
             *missed_targets(overview, self._known(), wall=wall),

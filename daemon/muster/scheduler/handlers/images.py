@@ -113,7 +113,7 @@ async def restart_with_moved_tags(
             break
         wanted = replace(wanted, is_wanted=True, number=versions.next_number)
         after = declare.changed(before, wanted, has_new_files=False, restart=True, wall=wall)
-        after = declare.started(after, is_running=True, wall=wall)
+        after = declare.restarted(after, is_running=True, wall=wall)
         check_fallbacks(caller, after, await versions.fallbacks(after))
         retained = await versions.retained()
         declaration = await versions.declared(after, caller, declare.changes(before, after))

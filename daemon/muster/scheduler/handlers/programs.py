@@ -176,7 +176,7 @@ class ProgramHandlers(LeaderHandlers):
 
         def choose(before: Program) -> Program:
             rules = replace(before.data or DataRules(), use=params.node, use_wall=wall)
-            return declare.started(replace(before, data=rules), is_running=False, wall=wall)
+            return declare.restarted(replace(before, data=rules), wall=wall)
 
         return await self._change("use", p.ProgramParams(name=params.name), caller, choose)
 
@@ -206,12 +206,18 @@ class ProgramHandlers(LeaderHandlers):
     async def programs_restart(self, params: p.RestartParams, caller: Caller) -> DoneResult:
         if params.member:
             return await self._restart_member(params, caller)
-        wall = self._after_runs(await self._allocations(params.name))
-        if await restart_with_moved_tags(self._node, params.name, caller, wall=wall):
-            self._audit.command(caller, "restart", {"program": params.name})
-            return DoneResult(message=f"{params.name} restarts with the image that was pulled")
-        change = partial(declare.started, is_running=False, wall=wall)
-        return await self._change("restart", params, caller, change)
+        name = params.name
+        wall = self._after_runs(await self._allocations(name))
+        if await restart_with_moved_tags(self._node, name, caller, wall=wall):
+            self._audit.command(caller, "restart", {"program": name})
+            done = DoneResult(message=f"{name} restarts with the image that was pulled")
+        else:
+            change = partial(declare.restarted, wall=wall)
+            done = await self._change("restart", params, caller, change)
+        _, program = await _read(StoredRecords(self._node), name)
+        if program is not None and program.is_paused:
+            return DoneResult(message=f"{name} is held, so no run starts: muster start {name}")
+        return done
 
     async def _restart_member(self, params: p.RestartParams, caller: Caller) -> DoneResult:
         name = params.name

@@ -339,6 +339,20 @@ async def test_a_held_schedule_stays_held_when_it_is_declared_again(
     assert (await row(daemon, "backup")).copies[0].ended.code == 0
 
 
+@pytest.mark.parametrize("is_stopped", [False, True])
+async def test_a_restart_does_not_run_a_held_job(daemon: ProgramsDaemon, is_stopped: bool) -> None:
+    await put(daemon, "backup", "exit", "0", "1", cron="@daily")
+    await daemon.ask("programs.hold", name="backup")
+    if is_stopped:
+        await daemon.ask("programs.stop", name="backup")
+    assert "is held" in (await daemon.ask("programs.restart", name="backup")).message
+    daemon.run(5.0)
+    assert (await row(daemon, "backup")).copies[0].ended is None
+    await daemon.ask("programs.start", name="backup")
+    daemon.run(5.0)
+    assert (await row(daemon, "backup")).copies[0].ended.code == 0
+
+
 async def test_a_stopped_schedule_runs_when_asked(daemon: ProgramsDaemon) -> None:
     await put(daemon, "backup", "exit", "3", "1", cron="@daily")
     await daemon.ask("programs.stop", name="backup")
