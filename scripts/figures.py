@@ -195,7 +195,7 @@ def database_outage() -> list[str]:
     text = (ROOT / "docs/trust/benchmarks.md").read_text(encoding="utf-8")
     ((cuts, cells),) = re.findall(r"(?m)^\| seconds without commits, (\d+) power cuts (.+)$", text)
     means = " and ".join(f"{mean} s" for mean in re.findall(r"([\d.]+)/", cells))
-    what = "`muster postgres` accepts commits again, and has lost none"
+    what = "PostgreSQL that muster manages accepts commits again, and has lost none"
     return [what, f"{means} (means of {cuts} power cuts, with two releases of Patroni)", "-"]
 
 
