@@ -164,6 +164,7 @@ def _keeper() -> Iterator[str]:
     yield from _options(options(parser))
     yield ".SH FILES"
     yield from _item("/run/muster/muster.keeper", "its identity, port and keys, from musterd")
+    yield from _item("/var/lib/muster-keeper/stamp", "when it has last granted a lease")
     yield from (".SH SEE ALSO", "muster(1), musterd(8), muster.toml(5)")
 
 

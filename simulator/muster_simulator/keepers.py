@@ -29,7 +29,8 @@ from muster_protocol.programs.keeper import Keeper
 from muster_protocol.programs.terms import KeeperNotice
 from muster_protocol.types import Address
 from muster_protocol.worker.machine import WorkerMachine
-from muster_simulator.clock import SimClock
+from muster_simulator.clock import WALL_START, SimClock
+from muster_simulator.machines.volumes import next_stamp
 from muster_simulator.machines.worker_hosts import WorkerHost
 from muster_simulator.network import SimFabric, SimNetwork
 from muster_simulator.workers import NodeWorkers, WorkerNode
@@ -50,6 +51,9 @@ class SimKeeper:
         self.file: KeeperSettings | None = None
         self.is_blocked = False
         """A firewall drops the packets of other hosts."""
+        self.stamp = 0.0
+        """On its disk, so it outlasts a power cut."""
+        self.has_stalled_disk = False
         self._host = host
         self._network = network
         self._nursery = nursery
@@ -79,7 +83,7 @@ class SimKeeper:
     async def _serve(self, settings: KeeperSettings) -> None:
         """Returns when the file names another node or cluster."""
         identity = settings.node, settings.cluster
-        keeper = Keeper(*identity, fresh_token=self._fresh_token, now=self._now())
+        keeper = Keeper(*identity, fresh_token=self._fresh_token, now=self._now(), stamp=self.stamp)
         with contextlib.closing(await self._network.open_packets(settings.bind)) as udp:
             while (file := self.file) is not None and (file.node, file.cluster) == identity:
                 with trio.move_on_after(RELOAD_INTERVAL_S):
@@ -95,6 +99,8 @@ class SimKeeper:
             reply = keeper.answer(verified(packet, keys), now=self._now())
         except RemoteError:
             return b""  # the sender has other keys
+        if isinstance(reply, LeaseAck) and reply.is_noted and not self.has_stalled_disk:
+            self.stamp = next_stamp(self.stamp, WALL_START + trio.current_time())
         return signed(reply, keys) if reply is not None else b""
 
     def _now(self) -> float:

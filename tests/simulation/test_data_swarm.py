@@ -2,7 +2,13 @@
 
 from __future__ import annotations
 
-from muster_simulator.machines.volumes_swarm import FAULTS, PROGRAMS, VolumesRun, generate_options
+from muster_simulator.machines.volumes_swarm import (
+    FAULTS,
+    LATER_FAULTS,
+    PROGRAMS,
+    VolumesRun,
+    generate_options,
+)
 
 
 def test_a_random_run_holds_and_shows_something() -> None:
@@ -15,5 +21,7 @@ def test_a_random_run_holds_and_shows_something() -> None:
 def test_generated_runs_have_all_programs_and_all_faults_but_one() -> None:
     """While a virtual machine is paused, its programs do not notice that they are over."""
     options = [generate_options(seed) for seed in range(1, 60)]
-    assert {kind for each in options for kind in each.faults} == {*FAULTS} - {"pause"}
+    assert {kind for each in options for kind in each.faults} == {*FAULTS, *LATER_FAULTS} - {
+        "pause"
+    }
     assert {name for each in options for name in each.programs} == {*PROGRAMS}

@@ -1,7 +1,7 @@
 """The program `muster-keeper`: one UDP socket in front of `muster_protocol.programs.keeper`.
 
-It has to work when everything else has failed. So it reads no settings, writes no file, and has no
-event loop. The daemon leaves its identity, port and keys in a file, which lies in memory under
+It has to work when everything else has failed. So it reads no settings, waits for no write, and has
+no event loop. The daemon leaves its identity, port and keys in a file, which lies in memory under
 systemd. If that file is missing or damaged later, the keeper goes on with what it has.
 """
 
@@ -21,8 +21,15 @@ from typing import Final, NoReturn
 from muster.base.config import paths
 from muster.base.datagrams import receive_request, send_reply, serving_socket
 from muster.base.linux import exit_without_linux
+from muster.keeper.stamps import StampFile
 from muster.version import __version__
-from muster_protocol.base.wire.keepers import KEEPER_SETTINGS, KeeperSettings, signed, verified
+from muster_protocol.base.wire.keepers import (
+    KEEPER_SETTINGS,
+    KeeperSettings,
+    LeaseAck,
+    signed,
+    verified,
+)
 from muster_protocol.errors import RemoteError
 from muster_protocol.programs.keeper import Keeper
 
@@ -38,7 +45,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: sys.exit(0))
     control_socket = arguments.socket or paths.daemon_socket(os.environ, uid=os.geteuid())
-    _Server(paths.keeper_file({}, control_socket)).run()
+    stamps = StampFile(arguments.stamp, _log) if arguments.stamp else None
+    _Server(paths.keeper_file({}, control_socket), stamps).run()
 
 
 def argument_parser() -> argparse.ArgumentParser:
@@ -49,13 +57,19 @@ def argument_parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--socket", metavar="PATH", help="musterd's control socket, beside which it leaves the keys"
     )
+    parser.add_argument(
+        "--stamp",
+        metavar="FILE",
+        help="write the time to this file, so that a power cut does not count against --max-loss",
+    )
     parser.add_argument("--version", action="version", version=f"muster-keeper {__version__}")
     return parser
 
 
 class _Server:
-    def __init__(self, path: str) -> None:
+    def __init__(self, path: str, stamps: StampFile | None) -> None:
         self._path = path
+        self._stamps = stamps
         self._serving: tuple[KeeperSettings, Keeper, socket.socket] | None = None
         self._logged = ""
 
@@ -70,7 +84,7 @@ class _Server:
             if self._serving is None:
                 time.sleep(START_POLL_INTERVAL_S)
             else:
-                _answer(*self._serving, until=time.monotonic() + RELOAD_INTERVAL_S)
+                self._answer(*self._serving, until=time.monotonic() + RELOAD_INTERVAL_S)
 
     def _reload(self) -> None:
         """Errors: OSError, RemoteError."""
@@ -89,7 +103,9 @@ class _Server:
             udp.settimeout(RELOAD_INTERVAL_S)
         # Its start counts only from here: until the bind, another keeper may have had the port.
         if keeper is None or (keeper.node, keeper.cluster) != (new.node, new.cluster):
-            keeper = Keeper(new.node, new.cluster, fresh_token=_token, now=time.monotonic())
+            stamp = self._stamps.read() if self._stamps else 0.0
+            now = time.monotonic()
+            keeper = Keeper(new.node, new.cluster, fresh_token=_token, now=now, stamp=stamp)
         self._serving = new, keeper, udp
         self._log(f"serves cluster {new.cluster[:8]} on UDP {new.bind}")
 
@@ -97,19 +113,26 @@ class _Server:
         """Only changes are logged, because a write to a stalled journal would block."""
         if text != self._logged:
             self._logged = text
-            with contextlib.suppress(OSError):  # a full disk must not end the keeper
-                os.write(sys.stderr.fileno(), os.fsencode(f"muster-keeper: {text}\n"))
+            _log(text)
+
+    def _answer(
+        self, settings: KeeperSettings, keeper: Keeper, udp: socket.socket, *, until: float
+    ) -> None:
+        while time.monotonic() < until:
+            try:
+                request = receive_request(udp)
+                reply = keeper.answer(verified(request.packet, settings.keys), now=time.monotonic())
+                if self._stamps and isinstance(reply, LeaseAck) and reply.is_noted:
+                    self._stamps.granted()
+                if reply is not None:
+                    send_reply(udp, request, signed(reply, settings.keys))
+            except (OSError, RemoteError):
+                continue  # nothing came, the packet was not authentic, or the reply is lost
 
 
-def _answer(settings: KeeperSettings, keeper: Keeper, udp: socket.socket, *, until: float) -> None:
-    while time.monotonic() < until:
-        try:
-            request = receive_request(udp)
-            reply = keeper.answer(verified(request.packet, settings.keys), now=time.monotonic())
-            if reply is not None:
-                send_reply(udp, request, signed(reply, settings.keys))
-        except (OSError, RemoteError):
-            continue  # nothing came, the packet was not authentic, or the reply is lost
+def _log(text: str) -> None:
+    with contextlib.suppress(OSError):  # a full disk must not end the keeper
+        os.write(sys.stderr.fileno(), os.fsencode(f"muster-keeper: {text}\n"))
 
 
 def _token() -> int:

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 import xxhash
 
+from muster.base.files import NO_SPACE
 from muster.volumes import channel
 from muster.volumes.channel import BATCH_BYTES, BLOCK, File, PathMetadata, Record
 from muster.volumes.messages import printable
@@ -37,6 +38,9 @@ PAGE: Final = BATCH_BYTES
 
 VANISHED: Final = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
 """A program may remove a file at any time, or put a file or a link in place of its folder."""
+
+UNWRITABLE: Final = (*NO_SPACE, errno.EROFS)
+"""A volume has to be able to leave a disk that is full or read-only."""
 
 MTIME_NS_MAX: Final = 2**63 - 1
 

@@ -105,7 +105,8 @@ def replay_journal(
     """Remove an incomplete journal, and apply a complete one. `on_progress` is called repeatedly
     meanwhile.
     Errors: as `apply`."""
-    (metadata.path / "part").unlink(missing_ok=True)
+    if (part := metadata.path / "part").exists():  # a read-only disk refuses even a needless unlink
+        part.unlink(missing_ok=True)
     if (metadata.path / "journal").exists():
         with metadata.files_locked():
             apply(metadata, on_progress)

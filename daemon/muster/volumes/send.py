@@ -25,12 +25,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from muster.base.files import NO_SPACE
 from muster.base.process_tree import Source
 from muster.volumes import channel as wire
 from muster.volumes import snapshot
 from muster.volumes.channel import Channel, End, Offer
-from muster.volumes.files import Volume
+from muster.volumes.files import UNWRITABLE, Volume
 from muster.volumes.links import outside
 from muster.volumes.manifest import ENTRY_COST_BYTES, Contents, Manifest, difference, unmapped
 from muster.volumes.messages import (
@@ -416,8 +415,7 @@ class Sender:
         try:
             self._metadata.write_seal(seal)
         except OSError as error:
-            if error.errno not in NO_SPACE:
+            if error.errno not in UNWRITABLE:
                 raise
-            # A program has to be able to leave a full disk.
-            reason = "its last host had no space for a seal, so edits there are only kept aside"
+            reason = "its last host could not write a seal, so edits there are only kept aside"
             self._latest = replace(self._latest, warning=reason)

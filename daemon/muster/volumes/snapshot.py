@@ -28,7 +28,6 @@ from typing import Final
 
 import psutil
 
-from muster.base.files import NO_SPACE
 from muster.base.process_tree import Source
 from muster.volumes import channel
 from muster.volumes.channel import BLOCK, Data, File, Link, Record
@@ -36,6 +35,7 @@ from muster.volumes.files import (
     HASH_BYTES,
     PAGE,
     TOP,
+    UNWRITABLE,
     VANISHED,
     Volume,
     hashes_of,
@@ -400,11 +400,12 @@ def trusted_stamps(
 
 
 def _clock(folder: Path) -> int:
-    """The present time of a file system, in its own steps. 0 on a full disk: no stamp is older."""
+    """The present time of a file system, in its own steps. On a full or read-only disk, it is 0: no
+    stamp is older."""
     try:
         (folder / "clock").touch()
     except OSError as error:
-        if error.errno not in NO_SPACE:
+        if error.errno not in UNWRITABLE:
             raise
         return 0
     return (folder / "clock").stat().st_ctime_ns

@@ -346,6 +346,10 @@ class HostData(msgspec.Struct, frozen=True, array_like=True):
     is_over_limit: bool = False
     """An inspection or a snapshot has met the default engine's limits, and no later snapshot was
     within them."""
+    disk_error: str = ""
+    """Why its disk takes no writes, such as "Read-only file system"."""
+    is_unreadable: bool = False
+    """The host has also failed to send it from that disk, so no program can get these data."""
 
     @property
     def rank(self) -> tuple[VolumeVersion, int]:

@@ -11,6 +11,8 @@
    recovered cluster asks for those before it resumes.
 6. It refuses a session whose end a leader has announced. The worker of a paused virtual machine
    cannot see that its lease has ended, and may not reach that leader.
+7. While it grants leases, it stamps its disk with the time, and reports the last stamp after its
+   next start. That says when a power cut began. No lease waits for a stamp, or depends on one.
 """
 
 from __future__ import annotations
@@ -40,6 +42,10 @@ ones, their heartbeats could be replayed."""
 
 ALIVE_S: Final = 6.0
 """A worker counts as alive for so long after a heartbeat. An idle one sends them 5 s apart."""
+
+STAMP_INTERVAL_S: Final = 10.0
+STAMP_AHEAD_S: Final = 15.0
+"""A stamp lies so far ahead that it covers the leases until the next one is on the disk."""
 
 CENSUS_NODES_MAX: Final = 16
 """So many ids fit into a packet."""
@@ -71,15 +77,22 @@ class Keeper:
     """The keeper of one node in one cluster."""
 
     def __init__(
-        self, node: NodeId, cluster: str, *, fresh_token: Callable[[], int], now: float
+        self,
+        node: NodeId,
+        cluster: str,
+        *,
+        fresh_token: Callable[[], int],
+        now: float,
+        stamp: float = 0.0,
     ) -> None:
-        """`fresh_token` returns a random number below 2**62."""
+        """`fresh_token` returns a random number below 2**62. `stamp`: as in `SilenceReport`."""
         self.node = node
         self.cluster = cluster
         self._fresh_token = fresh_token
-        self._start(now)
+        self._start(now, stamp)
 
-    def _start(self, now: float) -> None:
+    def _start(self, now: float, stamp: float = 0.0) -> None:
+        self._stamp = stamp
         self._token = self._fresh_token()
         self._started_at = now
         self._sessions: dict[str, _Session] = {}
@@ -130,6 +143,7 @@ class Keeper:
             silent_s=now - max(session.noted_at, self._started_at),
             has_heard=session.noted_at >= self._started_at,
             progress=session.progress,
+            stamp=self._stamp,
         )
 
     def _census(self, query: CensusQuery, now: float) -> CensusReport:

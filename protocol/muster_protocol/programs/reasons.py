@@ -58,6 +58,7 @@ class Code(enum.StrEnum):
     NEW_LEADER = "new-leader"
     FORMER_CLUSTER = "former-cluster"
     FENCING = "fencing"
+    AWAITS_LAST_HOST = "awaits-last-host"
     AWAITS_CHOSEN_HOST = "awaits-chosen-host"
     AWAITS_SNAPSHOT = "awaits-snapshot"
     GPU_QUEUED = "gpu-queued"

@@ -701,6 +701,9 @@ class InstanceEnd(Record, frozen=True, kw_only=True):
     ran_until: float = 0.0
     """It cannot have written to its volume after this wall time. 0: a leader granted its lease, so
     it has ended soon after a leader last saw it."""
+    likely_until: float = 0.0
+    """An earlier bound from the keepers' stamps, after a power cut; 0 if there is none. A stalled
+    disk makes a stamp too old, so an announced loss never relies on this."""
 
     @property
     def reason(self) -> Reason:
@@ -731,6 +734,8 @@ class Origin(Record, frozen=True, kw_only=True):
     """The id of the cluster that decided this. After a restored backup, it is another one."""
     kept_on: tuple[str, ...] = ()
     """For a gated start (`rollouts`): the other nodes that keep `base` until the verdict."""
+    likely_until: Wall = 0.0
+    """As in `InstanceEnd`. `DataRules.max_loss_s` is judged by this rather than by `until`."""
 
 
 class Allocation(Record, frozen=True, kw_only=True):
@@ -868,10 +873,11 @@ class Fence(Record, frozen=True, kw_only=True):
 
 
 class StoredRecord(msgspec.Struct, Generic[R], frozen=True):
-    """A record with its revision in the store."""
+    """A record with the revisions of its last change and of its creation."""
 
     revision: int
     record: R
+    created: int = 0
 
 
 DECODERS: Final[Mapping[str, Decoder[Any]]] = {

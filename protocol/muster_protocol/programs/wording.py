@@ -41,6 +41,7 @@ SENTENCES: Final = {
     Code.NEW_LEADER: "the new leader waits for the hosts to report",
     Code.FORMER_CLUSTER: "it starts when nothing of the former cluster can still run",
     Code.FENCING: "{host} is unresponsive, and is fenced before this starts elsewhere",
+    Code.AWAITS_LAST_HOST: "it waits a moment for {host}, which may be about to return",
     Code.AWAITS_CHOSEN_HOST: "it waits for {host}, whose data somebody has chosen",
     Code.AWAITS_SNAPSHOT: (
         "it waits for {hosts}, which keeps the snapshot from before the new version"

@@ -28,6 +28,7 @@ from muster_protocol.scheduler.hosts import Hosts
 from muster_protocol.scheduler.list_holders import ListHolders
 from muster_protocol.scheduler.placement import Choice
 from muster_protocol.scheduler.replicas import Replicas
+from muster_protocol.scheduler.returning_hosts import ReturningHosts
 from muster_protocol.scheduler.stored import InstanceKey, StoredPrograms
 from muster_protocol.scheduler.worker_sessions import WorkerSessions
 from muster_protocol.store.commands import Delete, Put
@@ -55,6 +56,7 @@ class Decision:
         replicas: Replicas,
         *,
         lists: ListHolders,
+        returning: ReturningHosts,
         rollouts: Mapping[str, Rollout],
         checks: Mapping[str, float],
         missed: Mapping[InstanceKey, ReportedMisses],
@@ -77,6 +79,7 @@ class Decision:
         self.states = states
         self.replicas = replicas
         self.lists = lists
+        self.returning = returning
         self.rollouts = rollouts
         self.previous_missed = missed
         self.previous_leaving = leaving
@@ -210,6 +213,12 @@ class Decision:
         if at is None or not features.KEEPERS.in_cluster(self.cluster_version):
             return 0.0
         return self.wall - (self.now - at)
+
+    def likely_until(self, session: str) -> float:
+        """`InstanceEnd.likely_until` for an instance of this session."""
+        if not features.KEEPER_STAMPS.in_cluster(self.cluster_version):
+            return 0.0
+        return self._sessions.reports.likely_end(session, now=self.now, wall=self.wall)
 
     def signal(
         self, signal_type: str, instance: InstanceKey, allocation: Allocation, **fields: object

@@ -41,6 +41,7 @@ from muster_protocol.scheduler.placement import Strategy
 from muster_protocol.scheduler.plan import Plan
 from muster_protocol.scheduler.rebalancing import Rebalancing
 from muster_protocol.scheduler.replicas import Replicas
+from muster_protocol.scheduler.returning_hosts import ReturningHosts
 from muster_protocol.scheduler.shards import ShardSignals
 from muster_protocol.scheduler.stored import InstanceKey, PendingPrograms, StoredPrograms
 from muster_protocol.scheduler.survey import Survey
@@ -79,14 +80,17 @@ class Director:
     ) -> None:
         """`boot_s`: as in `KnownData`. `left`: the nodes that have left for good."""
         self.worker_sessions = WorkerSessions(now=now)
-        self._replicas = Replicas(self.worker_sessions, boot_s=boot_s)
         self._trials = trials or Trials()
         self._images = images or Images()
         self._withdrawals = Withdrawals()
         self._survey = Survey(self.worker_sessions, strategy)
+        self._returning = ReturningHosts(self._survey, now=now)
+        self._replicas = Replicas(self.worker_sessions, self._returning, boot_s=boot_s)
         self._evictions = Evictions(self._survey)
         self._former = FormerCluster(self._trials.cluster_version, now=now)
-        self.keeper_queries = KeeperQueries(self.worker_sessions, self._evictions, self._former)
+        self.keeper_queries = KeeperQueries(
+            self.worker_sessions, self._evictions, self._former, self._returning
+        )
         self.outcome = Outcome()
         self._since = now
         self._decided = now
@@ -185,6 +189,7 @@ class Director:
         self.worker_sessions.changed = {}
         hosts = self._survey.hosts(stored, names, self.outcome, pending)
         states = self._survey.states(pending, self._evictions.ended(stored, now=now))
+        self._returning.update(stored, now=now)
         self._replicas.bind(pending, hosts)
         changes += self._replicas.follow(
             names, left=left, quorate_since=quorate_since, now=now, wall=wall
@@ -199,6 +204,7 @@ class Director:
             states,
             self._replicas,
             lists=self._lists,
+            returning=self._returning,
             rollouts=self._trials.rollouts(pending),
             checks=self._checks.since,
             missed=self.outcome.missed,

@@ -383,7 +383,14 @@ class Hosts:
         host = self._candidate(NodeId(node), name, program)
         if reason := excluded(program, host):
             return reason
-        return (host.fit or "") if is_address(program.task) else ""
+        must_leave = is_address(program.task) or self.disk_error(node, name)
+        return (host.fit or "") if must_leave else ""
+
+    def disk_error(self, node: str, name: str) -> str:
+        """Why the disk with this program's volume has failed on this host; "" if it has not."""
+        entry = self._by_node.get(NodeId(node))
+        data = entry[1].data.get(name) if entry is not None else None
+        return data.disk_error if data is not None else ""
 
     def _candidate(
         self,

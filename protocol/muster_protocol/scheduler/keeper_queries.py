@@ -20,6 +20,7 @@ from muster_protocol.programs.records import StoredRecord, WorkerSession
 from muster_protocol.programs.terms import KeeperAddress
 from muster_protocol.scheduler.evictions import Evictions
 from muster_protocol.scheduler.former_cluster import FormerCluster
+from muster_protocol.scheduler.returning_hosts import ReturningHosts
 from muster_protocol.scheduler.stored import StoredPrograms
 from muster_protocol.scheduler.worker_sessions import WorkerSessions
 from muster_protocol.types import NodeId
@@ -36,6 +37,7 @@ class KeeperQueries(msgspec.Struct):
     sessions: WorkerSessions
     evictions: Evictions
     former: FormerCluster
+    returning: ReturningHosts
     deadline: float = math.inf
     """When to call `due` again, at the latest."""
     _open: Mapping[str, StoredRecord[WorkerSession]] = {}
@@ -57,6 +59,7 @@ class KeeperQueries(msgspec.Struct):
         if not stored.is_held:
             queries += self._about_closed(stored, me)
             queries += self._about_sessions(stored, me, fresh_id, now)
+            queries += self.returning.probes(me, stored.cluster, fresh_id, now=now)
         return queries
 
     def _about_closed(self, stored: StoredPrograms, me: NodeId) -> Queries:
@@ -96,5 +99,6 @@ class KeeperQueries(msgspec.Struct):
         """Take an authentic report. Returns whether the leader should decide now."""
         if isinstance(report, CensusReport):
             self.former.reported(report, now=now)
+            self.returning.reported(report)
             return False
         return self.sessions.reports.reported(report, now=now)

@@ -8,6 +8,10 @@ Suppose that the lease held when the round began. Then a majority had noted a he
 sent within the lease's length. One of them is in the leader's majority, and its silence is too
 short to count, also after a restart. So the lease had ended, and it never returns. The proof is
 about the terms that the round has read, so it is void once the record has others.
+
+After a power cut, the keepers count the silence from their start, so the proof dates the end late.
+Their stamps give a better estimate by the same argument: one of them has noted the last heartbeat
+that counted.
 """
 
 from __future__ import annotations
@@ -34,12 +38,25 @@ QUERY_INTERVAL_S: Final = 0.5
 ROUND_SLACK_S: Final = 0.02
 """The round for a proof begins so much after the timeout, to allow for its own duration."""
 
+ESTIMATES_MAX: Final = 64
+"""An estimate is needed just after its session was closed, and a cluster has at most 30 hosts."""
+
 
 class _Round(msgspec.Struct):
     terms: Terms
     began: float
     silences: dict[NodeId, float] = {}
     """By keeper: how long the session had been silent when the round began, at least."""
+    stamps: list[float] = []
+    """Of the keepers that have not heard the session since their start."""
+
+
+class _Estimate(msgspec.Struct, frozen=True):
+    """A lease has ended `timeout_s` after the newest stamp, or after a keeper last heard it."""
+
+    stamp: float
+    heard_at: float
+    timeout_s: float
 
 
 class SessionReports(msgspec.Struct):
@@ -73,6 +90,7 @@ class KeeperReports:
 
     def __init__(self) -> None:
         self._sessions: dict[str, SessionReports] = {}
+        self._estimates: dict[str, _Estimate] = {}
 
     def of(self, session: str) -> SessionReports:
         return self._sessions.get(session) or SessionReports()
@@ -97,6 +115,8 @@ class KeeperReports:
         known.reported_at = now
         if report.has_heard:
             known.heard_at = max(known.heard_at, now - report.silent_s)
+        else:
+            asked.stamps.append(report.stamp)
         has_progressed = _rank(report.progress) > _rank(known.progress)
         if has_progressed:
             known.progress = report.progress
@@ -111,7 +131,18 @@ class KeeperReports:
             return has_progressed or left_s < RETRY_INTERVAL_S
         known.proven = terms
         known.ended_at = now - max(0.0, silent_s / CLOCK_FACTOR - terms.timeout_s)
+        if asked.stamps and all(asked.stamps):
+            estimate = _Estimate(max(asked.stamps), known.heard_at, terms.timeout_s)
+            recent = list(self._estimates.items())[-ESTIMATES_MAX:]
+            self._estimates = {**dict(recent), report.session: estimate}
         return True
+
+    def likely_end(self, session: str, *, now: float, wall: float) -> float:
+        """The wall time at which a lease has ended by the keepers' stamps; 0 if they do not say."""
+        estimate = self._estimates.get(session)
+        if estimate is None:
+            return 0.0
+        return max(estimate.stamp, wall - (now - estimate.heard_at)) + estimate.timeout_s
 
     def forget(self, retained: Container[str]) -> None:
         self._sessions = {key: each for key, each in self._sessions.items() if key in retained}

@@ -163,6 +163,8 @@ class MoveTracker:
         program = stored.programs[instance[0]].record
         if program.keyed and not hosts.why_not_here(instance[0], program, node):
             return say(Code.SPREAD)
+        if error := hosts.disk_error(node, instance[0]):
+            return Plain(f"the disk with its volume has failed: {error}")
         is_led = is_address(program.task)
         return (
             Plain("its command does not succeed there any more")

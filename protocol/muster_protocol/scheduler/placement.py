@@ -55,7 +55,8 @@ NAMED_MAX: Final = 3
 """A note names no more hosts that have the same reason. `muster explain` names all."""
 
 _PROGRESS: Final = (Code.PULLING, Code.LOAD_BLOCKED, Code.UNCHECKED, Code.CHECK_HANGS, Code.COPYING)
-_TRANSIENT: Final = (*_PROGRESS, *LOADS, Code.AWAITS_CHOSEN_HOST, Code.CONVERTING, Code.PORT_BUSY)
+_AWAITS_HOST: Final = (Code.AWAITS_LAST_HOST, Code.AWAITS_CHOSEN_HOST)
+_TRANSIENT: Final = (*_PROGRESS, *LOADS, *_AWAITS_HOST, Code.CONVERTING, Code.PORT_BUSY)
 
 Strategy = Literal["weighted", "least_connections", "round_robin"]
 

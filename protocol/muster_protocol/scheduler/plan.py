@@ -187,6 +187,7 @@ class Plan:
             wall=decision.wall,
             was_interrupted=state is None or state.was_asked_to_stop,
             ran_until=decision.ran_until(allocation.session) if allocation.origin else 0.0,
+            likely_until=decision.likely_until(allocation.session) if allocation.origin else 0.0,
         )
         after = kind.freed(allocation, ended, lived_s=state.age_s if state is not None else None)
         after = decision.with_success(kind.program, after)
@@ -424,7 +425,7 @@ class Plan:
         kind = self._kinds[name]
         program = kind.program
         waited_s = decision.now - decision.check(name)
-        if note := kind.cached_wait(allocation):
+        if note := kind.cached_wait(allocation) or self._why_await_last_host(instance, allocation):
             decision.notes[instance] = note
             return None
         may_wait = waited_s < kind.check_timeout_s
@@ -462,6 +463,15 @@ class Plan:
             if move is not None and choice.name == move.record:
                 return choice
         return kind.pick_host(decision, instance, allocation, self._with_space(allocation, fitting))
+
+    def _why_await_last_host(self, instance: InstanceKey, allocation: Allocation) -> Reason:
+        decision = self._decision
+        node = allocation.node
+        if allocation.session or node in self._hosts or instance in self._stored.moves:
+            return ""
+        if not decision.returning.is_awaited(allocation, decision.wall):
+            return ""
+        return say(Code.AWAITS_LAST_HOST, host=self._hosts.name(node))
 
     def _with_space(self, allocation: Allocation, fitting: list[Choice]) -> list[Choice]:
         """These hosts without those whose disks are full. But a full disk is no reason to leave the

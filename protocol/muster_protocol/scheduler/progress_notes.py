@@ -22,6 +22,8 @@ _WAITS: Final = (
     Code.FORMER_CLUSTER,
     Code.FENCING,
     Code.STILL_LISTED,
+    Code.AWAITS_LAST_HOST,
+    Code.AWAITS_CHOSEN_HOST,
 )
 
 
@@ -43,7 +45,7 @@ def step_of(note: Reason, *, pulling: Sequence[str] = (), size_bytes: int = 0) -
         return Step("pull", f"pulling the image on {hosts}" if hosts else "pulling the image")
     if code in (*LOADS, Code.LOAD_BLOCKED):
         return Step("import", note.text)
-    if code in _WAITS or code is Code.AWAITS_CHOSEN_HOST:
+    if code in _WAITS:
         return Step("check", note.text)
     if code is Code.UNCHECKED:
         return Step("check", say(Code.CHECKING).text)

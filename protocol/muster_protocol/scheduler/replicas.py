@@ -40,6 +40,7 @@ from muster_protocol.scheduler.overview import DataView
 from muster_protocol.scheduler.placement import NO_WORKER, Choice, copying, reasons, summary
 from muster_protocol.scheduler.port_usage import lacks_port
 from muster_protocol.scheduler.receivers import Receivers, for_replicas
+from muster_protocol.scheduler.returning_hosts import ReturningHosts
 from muster_protocol.scheduler.stored import InstanceKey, StoredPrograms
 from muster_protocol.scheduler.volume_events import VolumeEvents
 from muster_protocol.scheduler.worker_sessions import WorkerSessions
@@ -71,7 +72,10 @@ hours, and one custodian is enough for a rollback."""
 class Replicas:
     """The data of all programs, as one leader knows them, in one term."""
 
-    def __init__(self, sessions: WorkerSessions, *, boot_s: float) -> None:
+    def __init__(
+        self, sessions: WorkerSessions, returning: ReturningHosts, *, boot_s: float
+    ) -> None:
+        self._returning = returning
         self._known = KnownData(boot_s=boot_s)
         """The facts that the decisions about all programs share."""
         self._left: Collection[NodeId] = ()
@@ -135,6 +139,7 @@ class Replicas:
             cluster=self._stored.cluster,
             revision=self._stored.revision,
             wall=wall,
+            returning=self._returning.with_volumes(),
         )
         changes = self._events.new(self._hosts.name, wall)
         self.waits = {}
@@ -215,11 +220,13 @@ class Replicas:
             after = NewestReplica(mark=best.mark, wall=best.wall, nodes=nodes)
         had_outage = before.seen < known.quorate_since <= known.wall
         is_old = had_outage or abs(known.wall - before.seen) >= SEEN_INTERVAL_S
+        # Only a session that is older than this record can show that there was no outage since.
+        revision = stored_newest.revision if stored_newest is not None else 0
+        is_old |= self._returning.newest_lease > revision
         # Without that term, the program has not started yet, as far as anybody knows.
         if report.mark.term != epoch or not (is_new or is_old or after.mark > before.mark):
             return []
         record = record_bytes(replace(after, term=epoch, seen=known.wall))
-        revision = stored_newest.revision if stored_newest is not None else 0
         return [PlannedChange(Put(DATA + name, record, revision))]
 
     def _choose_receivers(
@@ -320,6 +327,9 @@ class Replicas:
             newest=stored_newest.record if stored_newest and allocation.origin else NewestReplica(),
             home=home or allocation.node,
             is_gated=is_gated(self._stored.rollout(name), allocation, self._stored.cluster),
+            was_steady=self._returning.has_lease_since(
+                stored_newest.revision if stored_newest else 0
+            ),
         )
         assert program.data is not None
         has_files = any(each is not None and each.wall for each in found.values())
@@ -396,7 +406,11 @@ class Replicas:
         if target is None:
             return None, ""
         order = hand_over(data, volumes, target.node)
-        is_blocked = any(lacks_port(each.why_not) for each in choices if each.node in data.nodes)
+        is_blocked = any(
+            lacks_port(each.why_not) or hosts.disk_error(each.node, name)
+            for each in choices
+            if each.node in data.nodes
+        )
         if is_blocked and target.node not in data.nodes and data.origin.base != NO_MARK:
             order = copy_for_trial(data, volumes, target.node, former)  # also after a failover
         reason = target.why_not or data.why_not
@@ -510,8 +524,11 @@ class Replicas:
         to = self.orders.get(epoch, DataOrder()).to
         lacks: dict[NodeId, Reason] = dict.fromkeys(self._known.members, say(Code.NO_REPLICA))
         lacks |= {node: copying(self._hosts.name(node)) for node in to}
-        for each in self._report(allocation, instance[0]).replicas:
-            if each.why_not or (each.mark.term == epoch and not each.is_verifying):
+        report = self._report(allocation, instance[0])
+        for each in report.replicas:
+            if report.disk_error and each.mark.term == epoch:
+                lacks[each.node] = ""  # snapshots of a running program fail on that disk
+            elif each.why_not or (each.mark.term == epoch and not each.is_verifying):
                 lacks[each.node] = Plain(each.why_not)
             elif each.missing_bytes:
                 lacks[each.node] = copying(self._hosts.name(each.node), each.missing_bytes)

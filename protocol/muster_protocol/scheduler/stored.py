@@ -219,7 +219,8 @@ def _listed(prefix: str, current: list[KeyValue], before: _Listing) -> _Listing:
         entry = before.entries.get(key)
         if entry is None or entry.revision != item.revision:
             try:
-                entry = StoredRecord(item.revision, _DECODERS[prefix].decode(item.value))
+                record = _DECODERS[prefix].decode(item.value)
+                entry = StoredRecord(item.revision, record, item.created)
             except RemoteError as error:
                 damaged[item.key] = str(error)
                 continue

@@ -20,12 +20,17 @@ that failure:
     mark      (epoch, LIVE) is on disk before the program starts      loses more than it says
     began     a start whose host comes back without that mark never   waits for ever for data that
               took place                                              never were
-    dark      if the quorum was lost meanwhile, the last host gets    after a power cut, it starts
-              time to boot before a replica is used                   where a host boots first
+    dark      after an outage of the site, the last host gets time    after a power cut, it starts
+              to boot before a replica is used                        where a host boots first
+    steady    there was no outage if some lease has held              waits after a daemon's restart
+    return    no replica is used while the last host is returning     a killed worker loses data
+    disk      a volume that cannot leave a failed disk does not       waits for ever for that disk
+              count
     stop      the last snapshot of a planned move is taken after      a planned move loses data
               the program has ended
     until     the announced loss lasts until the end of the lease     loses more than it says
     maxloss   a greater loss than allowed waits for the old host      loses more than allowed
+    stamps    the time without power is no loss for that rule         a power cut needs an operator
     reports   after a restored backup, all hosts are heard first,     starts with old data, or never
               and the highest mark counts
 
@@ -96,6 +101,8 @@ class KnownData(msgspec.Struct, frozen=True):
     `boot_s`: how long a host may take to boot. `cluster`: the id of this cluster. `revision`: of
     the store, so no mark has a later term. `home`: the node where the program ran, or its unit
     runs, before it had data. `is_gated`: the newest start was, and its version has not passed.
+    `was_steady`: some host has held its lease since the program was last seen. `returning`: the
+    hosts that are away, but about to return.
     """
 
     found: Mapping[NodeId, HostData | None] = {}
@@ -109,6 +116,8 @@ class KnownData(msgspec.Struct, frozen=True):
     revision: int = 0
     home: str = ""
     is_gated: bool = False
+    was_steady: bool = False
+    returning: Collection[str] = ()
 
     def names(self, nodes: Collection[str]) -> str:
         return ", ".join(sorted(map(self.label, nodes)))
@@ -120,6 +129,11 @@ class KnownData(msgspec.Struct, frozen=True):
     def is_replaced(self, node: str) -> bool:
         """Whether this node is away, and another one has answered under its name."""
         return node not in self.found and self.name(node) in map(self.name, self.found)
+
+    def disk_error(self, node: str) -> str:
+        """Why the disk with this host's volume has failed; "" if it has not."""
+        data = self.found.get(NodeId(node))
+        return data.disk_error if data is not None else ""
 
     def label(self, node: str) -> str:
         """The name of a node, for users."""
@@ -145,7 +159,7 @@ def choose(rules: DataRules, allocation: Allocation, known: KnownData) -> DataCh
     marks = {
         node: data.mark
         for node, data in found.items()
-        if data is not None and not is_lost(data.mark, ended.lost)
+        if data is not None and not (data.is_unreadable or is_lost(data.mark, ended.lost))
     }
     best = max(marks.values(), default=NO_MARK)
     edits = {node: data.edits for node, data in found.items() if data and marks.get(node) == best}
@@ -159,8 +173,12 @@ def choose(rules: DataRules, allocation: Allocation, known: KnownData) -> DataCh
     if _is_restored(best, ended, known) and (reason := _why_unreported(known)):
         return DataChoice(why_not=Plain(reason))
     origin = _begin(best, nodes, ended, known)
-    reason = _why_wait(rules, origin, known, nodes) if best < origin.before else ""
-    if best < origin.before and not reason and _was_stopped(allocation, origin):
+    if best == origin.before:
+        return DataChoice(nodes, origin)
+    if origin.node in known.returning:
+        return DataChoice(why_not=say(Code.AWAITS_LAST_HOST, host=known.name(origin.node)))
+    reason = _why_wait(rules, origin, known, nodes)
+    if not reason and _was_stopped(allocation, origin) and not known.disk_error(origin.node):
         where = known.label(origin.node)
         reason = f"it was stopped gracefully, but its final snapshot has not left {where}"
     return DataChoice(why_not=Plain(reason)) if reason else DataChoice(nodes, origin)
@@ -243,7 +261,7 @@ def _begin(
         # The store forgot the program that sent this snapshot, so nobody knows when it ended.
         before = VolumeVersion(base.term, LIVE)
         until = known.wall
-        ended = replace(ended, node="")
+        ended = replace(ended, node="", likely_until=0.0)
     is_newest = base == before
     if base > ended.before:  # nobody knows which older data are a part of these
         lost = _with(lost, NO_MARK, VolumeVersion(base.term))
@@ -259,6 +277,7 @@ def _begin(
         lost=lost,
         use_wall=ended.use_wall,
         cluster=known.cluster,
+        likely_until=0.0 if is_newest else ended.likely_until,
     )
 
 
@@ -274,6 +293,8 @@ def _why_wait(rules: DataRules, origin: Origin, known: KnownData, nodes: Collect
             return f"{away}, and no host has a replica: muster restore, or muster data import"
     elif may_come:
         away = f"it waits for {known.name(origin.node)}, which has its newest data"
+    elif error := known.disk_error(origin.node):
+        away = f"its newest data cannot leave the disk of {known.name(origin.node)} ({error})"
     elif origin.node:
         away = f"its newest data are no longer on {known.name(origin.node)}"
     else:
@@ -283,9 +304,10 @@ def _why_wait(rules: DataRules, origin: Origin, known: KnownData, nodes: Collect
     if origin.base == NO_MARK:
         return f"{away}, and there is no replica"
     boots_s = known.quorate_since + known.boot_s - known.wall
-    if newest.seen < known.quorate_since and boots_s > 0 and may_come:
+    had_outage = newest.seen < known.quorate_since and not known.was_steady
+    if had_outage and boots_s > 0 and may_come:
         return f"{away}, for up to {rounded_duration(boots_s)}"
-    lost_s = origin.until - origin.wall
+    lost_s = max(0.0, (origin.likely_until or origin.until) - origin.wall)
     if lost_s > rules.max_loss_s or not (rules.max_loss_s and rules.copies):
         return (
             f"{away}; the replica on {known.names(nodes)} lacks the last {rounded_duration(lost_s)}"
@@ -314,7 +336,15 @@ def _ended(allocation: Allocation, known: KnownData) -> Origin:
         until = ended.ran_until if origin.cluster == known.cluster else known.wall
     elif newest.term == ended.epoch:  # after a power cut, the old session is closed much later
         until = min(until, newest.seen + SEEN_INTERVAL_S + EXTENDED_TIMEOUT_S)
-    return replace(origin, before=VolumeVersion(ended.epoch, LIVE), node=ended.node, until=until)
+    # Stamps from before the program was last seen are those of disks that had stopped to work.
+    is_likely = newest.seen <= ended.likely_until < until and origin.cluster == known.cluster
+    return replace(
+        origin,
+        before=VolumeVersion(ended.epoch, LIVE),
+        node=ended.node,
+        until=until,
+        likely_until=ended.likely_until if is_likely else 0.0,
+    )
 
 
 def _with(lost: Lost, low: VolumeVersion, high: VolumeVersion) -> Lost:

@@ -43,7 +43,7 @@ from muster_simulator.checkers.violated import Violated
 from muster_simulator.machines.failover import REPEATED, STUCK, UNIT_LINGERS_S, FailoverCluster
 from muster_simulator.machines.keepers_checker import KeepersChecker
 from muster_simulator.machines.programs import CLUSTER, Leader
-from muster_simulator.machines.volumes import Sender, SimVolume
+from muster_simulator.machines.volumes import Sender, SimVolume, next_stamp
 from muster_simulator.machines.volumes_swarm import VolumesCluster
 from muster_simulator.machines.worker_hosts import HostProcess, WorkerHost
 
@@ -58,6 +58,8 @@ class HostState:
     """The keeper of a host, and what is wrong with that host."""
 
     keeper: Keeper | None = None
+    stamp: float = 0.0
+    """On the keeper's disk."""
     cluster: str = CLUSTER
     """The cluster in its daemon's state."""
     setting_s: float = exchange.EXPIRY_TIMEOUT_S
@@ -116,7 +118,9 @@ class KeepersCluster(VolumesCluster, FailoverCluster):
         state = self.states[host]
         if state.keeper is None or state.keeper.cluster != state.cluster:
             now = host.boot(self.heap.now)
-            state.keeper = Keeper(host.node, state.cluster, fresh_token=self._fresh_id, now=now)
+            state.keeper = Keeper(
+                host.node, state.cluster, fresh_token=self._fresh_id, now=now, stamp=state.stamp
+            )
             self._checker.keeper_started(host.node)
 
     def reboot(self, host: WorkerHost, off_s: float = 0.0) -> None:
@@ -244,6 +248,7 @@ class KeepersCluster(VolumesCluster, FailoverCluster):
         if isinstance(ack := self._keeper_reply(host, beat), LeaseAck):
             if ack.is_noted:
                 self._checker.acknowledged(beat, sent_at)
+                self.states[host].stamp = next_stamp(self.states[host].stamp, self.heap.now)
             self._carry(host, sender, self._ack, sender, ack)
 
     def _ack(self, host: WorkerHost, ack: LeaseAck) -> None:

@@ -13,7 +13,6 @@ import random
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-from muster_protocol.base import features
 from muster_protocol.programs.exchange import EXPIRY_TIMEOUT_S
 from muster_protocol.programs.failover import FAST_TIMEOUT_S
 from muster_protocol.programs.records import (
@@ -26,6 +25,7 @@ from muster_protocol.programs.records import (
     record_bytes,
 )
 from muster_protocol.store.commands import Delete, Put, Raise
+from muster_protocol.store.versions import NEWEST
 from muster_simulator.machines import failover_swarm, volumes_swarm
 from muster_simulator.machines.failover_swarm import FailoverRun
 from muster_simulator.machines.keepers import KeepersCluster
@@ -103,7 +103,7 @@ class KeepersRun(FailoverRun):
             cluster.states[host].is_old = rng.random() < 0.08
             cluster.set_failover(host, rng.choice(SETTINGS_S))
             cluster.start_keeper(host)
-        upgrade = Raise(features.KEEPERS.cluster_version)
+        upgrade = Raise(NEWEST)
         self._heap.at(
             rng.uniform(10.0, 25.0) * ("upgrade" in options.faults), cluster.change, upgrade
         )
@@ -255,7 +255,7 @@ class KeepersRun(FailoverRun):
         cluster = self.cluster
         survivors = self._some_hosts()[: self._rng.choice((1, 1, 2))]
         cluster.restore(self._backup)
-        cluster.change(Raise(features.FORMER_WORKERS.cluster_version))
+        cluster.change(Raise(NEWEST))
         for host in cluster.hosts:
             cluster.end_daemon(host)
         for host in survivors:

@@ -16,6 +16,8 @@ from msgspec.structs import replace
 from muster_protocol.effects import Effect
 from muster_protocol.programs import exchange
 from muster_protocol.programs.exchange import DataOrder, HostData, SentReplica
+from muster_protocol.programs.keeper import STAMP_AHEAD_S, STAMP_INTERVAL_S
+from muster_protocol.programs.reasons import Plain, Reason
 from muster_protocol.programs.records import LIVE, NO_MARK, VolumeVersion
 from muster_protocol.types import NodeId
 from muster_protocol.volumes.start_rules import arrival
@@ -31,6 +33,12 @@ RETRY_INTERVAL_S: Final = 2.0
 FINAL_SNAPSHOT_TIMEOUT_S: Final = 10.0
 SESSION_OVER_TIMEOUT_S: Final = 2.0
 """How long the end of a program waits for its last snapshot, and if its session is over."""
+
+
+def next_stamp(stamp: float, wall: float) -> float:
+    """What a keeper has on its disk after it has noted a heartbeat at this time."""
+    is_due = wall >= stamp - STAMP_AHEAD_S + STAMP_INTERVAL_S
+    return wall + STAMP_AHEAD_S if is_due else stamp
 
 
 class SimVolume(msgspec.Struct, frozen=True):
@@ -67,6 +75,8 @@ class VolumeHosts(WorkerHosts):
         """The writes in volumes that were set aside."""
         self.full_until = collections.defaultdict[NodeId, float](float)
         """Until then, a host takes no snapshots."""
+        self.failed_disks: dict[NodeId, bool] = {}
+        """The hosts whose disks take no writes, each with whether it can still be read."""
         self.written = collections.defaultdict[str, list[float]](list)
         """When each program made each of its writes."""
         self._senders: dict[int, Sender] = {}
@@ -75,6 +85,11 @@ class VolumeHosts(WorkerHosts):
     def end_worker(self, host: WorkerHost) -> None:
         super().end_worker(host)
         self._senders = {e: each for e, each in self._senders.items() if each.host is not host}
+
+    def _why_not(self, host: WorkerHost, check: exchange.CheckProgram) -> Reason:
+        if check.task.data and host.node in self.failed_disks:
+            return Plain("its disk has failed")
+        return super()._why_not(host, check)
 
     def _do(self, host: WorkerHost, machine: WorkerMachine, effect: Effect) -> None:
         if isinstance(effect, exchange.TryFit):
@@ -94,6 +109,8 @@ class VolumeHosts(WorkerHosts):
         }
         disk = self.disks[host.node].items()
         data = tuple(HostData(n, d.mark, d.wall, replicas=sent.get(n, ())) for n, d in disk)
+        if (is_readable := self.failed_disks.get(host.node)) is not None:
+            data = tuple(replace(d, disk_error="EIO", is_unreadable=not is_readable) for d in data)
         if host.machine is not None and data:
             self._deliver(host, host.machine, exchange.DataKnown(data))
 
@@ -119,7 +136,7 @@ class VolumeHosts(WorkerHosts):
         times = self.written[sender.name]
         now = self.heap.now
         if sender.epoch in host.processes:
-            if not host.is_asleep:
+            if not host.is_asleep and host.node not in self.failed_disks:
                 disk = self.disks[host.node]
                 writes = disk[sender.name].writes | 1 << len(times)
                 disk[sender.name] = replace(
@@ -174,7 +191,12 @@ class VolumeHosts(WorkerHosts):
         host = self._host_of(node)
         if host is None or host.machine is None or host.is_asleep or host.is_cut:
             return False
-        if self.heap.now < self.full_until[host.node]:
+        if self.heap.now < self.full_until[host.node] or host.node in self.failed_disks:
+            return False
+        is_final = snapshot.mark.number == LIVE  # no other one works without a write
+        if sender.host.node in self.failed_disks and not (
+            is_final and self.failed_disks[sender.host.node]
+        ):
             return False
         disk = self.disks[host.node]
         mine = disk.get(sender.name)

@@ -1,7 +1,7 @@
 """One random run of a program that takes its volume along.
 
 Besides the faults of `programs_swarm`, all hosts lose their power and boot in any order, disks are
-full or replaced, and operators choose the replica of one host.
+full, broken or replaced, and operators choose the replica of one host.
 
 **The checker** knows every write of the program, and where it is. It reads from the log with which
 data each instance should start, and which loss is reported.
@@ -30,6 +30,8 @@ from muster_simulator.machines.volumes import SimVolume, VolumeHosts
 from muster_simulator.machines.worker_hosts import RESTART_S, WorkerHost
 
 FAULTS: Final = (*programs_swarm.FAULTS, "dark", "dark", "full", "new-disk", "choose")
+LATER_FAULTS: Final = ("failed-disk",)
+"""These are chosen last, so that a seed keeps its other options."""
 TASK: Final = Task(command=programs_swarm.COMMAND, data="/srv")
 PROGRAMS: Final[Mapping[str, Program]] = {
     name: Program(task=TASK, data=DataRules(every_s=5.0, copies=replicas, max_loss_s=max_loss_s))
@@ -41,7 +43,7 @@ def generate_options(seed: int) -> ProgramsOptions:
     """The options of this seed."""
     rng = random.Random(f"{seed}/data")
     kinds = [kind for kind in FAULTS if rng.random() < 0.3 and kind != "pause"]
-    return dataclasses.replace(
+    options = dataclasses.replace(
         programs_swarm.generate_options(seed),
         programs=(rng.choice(tuple(PROGRAMS)),),
         faults=tuple(kinds) or ("reboot",),
@@ -52,6 +54,8 @@ def generate_options(seed: int) -> ProgramsOptions:
         lockers=0,
         clocks_jump=False,
     )
+    later = [kind for kind in LATER_FAULTS if rng.random() < 0.2]
+    return dataclasses.replace(options, faults=(*options.faults, *later))
 
 
 class VolumesCluster(VolumeHosts, ProgramCluster):
@@ -60,6 +64,7 @@ class VolumesCluster(VolumeHosts, ProgramCluster):
     def __init__(self, *args: Any, **options: Any) -> None:
         self.is_blackout = False
         """Whether too few hosts have power for a leader."""
+        self.has_had_failed_disk = False
         self.gone = 0
         """The writes that were only on disks that were replaced."""
         self._forgotten = 0
@@ -146,9 +151,8 @@ class VolumesCluster(VolumeHosts, ProgramCluster):
         after_blackout = (
             times[-1] < self.quorate_since and self.heap.now < self.quorate_since + BOOT_S
         )
-        return (
-            "does not wait for its newest data" if after_blackout and missing & ~self.gone else ""
-        )
+        is_hasty = after_blackout and missing & ~self.gone and not self.has_had_failed_disk
+        return "does not wait for its newest data" if is_hasty else ""
 
     def _stored(self) -> int:
         """The writes that are on some disk."""
@@ -178,6 +182,7 @@ class VolumesRun(ProgramsRun):
             **self._faults,
             "dark": self._cut_power,
             "full": self._fill,
+            "failed-disk": self._break_disk,
             "new-disk": lambda: self.cluster.replace_disk(self._host()),
             "choose": self._choose,
         }
@@ -197,6 +202,14 @@ class VolumesRun(ProgramsRun):
     def _fill(self) -> None:
         self.cluster.full_until[self._host().node] = self._heap.now + self._rng.uniform(1.0, 60.0)
 
+    def _break_disk(self) -> None:
+        """A disk takes no writes until somebody repairs it."""
+        cluster = self.cluster
+        node = self._host().node
+        cluster.failed_disks[node] = self._rng.random() < 0.5
+        cluster.has_had_failed_disk = True
+        self._heap.at(self._rng.uniform(5.0, 60.0), cluster.failed_disks.pop, node, None)
+
     def _choose(self) -> None:
         """An operator chooses the replica of one host."""
         for name, entry in self.cluster.stored().programs.items():
@@ -206,6 +219,7 @@ class VolumesRun(ProgramsRun):
 
     def _heal(self) -> None:
         self.cluster.power_on()
+        self.cluster.failed_disks.clear()
         super()._heal()
         self._heap.at(self.calm_s, self._choose_what_is_left)
 

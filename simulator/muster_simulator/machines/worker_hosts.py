@@ -22,7 +22,7 @@ from muster.base.file_places import FilePlace
 from muster_protocol.effects import DeadlineReached, Effect
 from muster_protocol.programs import exchange
 from muster_protocol.programs.images import HostImage, ImageLookup, is_unresolved
-from muster_protocol.programs.reasons import Code
+from muster_protocol.programs.reasons import Code, Reason
 from muster_protocol.programs.wording import say
 from muster_protocol.types import NodeId
 from muster_protocol.worker.machine import WorkerMachine
@@ -222,13 +222,16 @@ class WorkerHosts(abc.ABC):
         elif isinstance(effect, exchange.LeaseUntil):
             self._set_timer(host, machine, effect.at)
         elif isinstance(effect, exchange.TryFit):
-            check = effect.check
-            fit = check.reply(say(Code.PULLING) if is_unresolved(check.task) else "")
+            fit = effect.check.reply(self._why_not(host, effect.check))
             self.heap.at(0.01, self._deliver, host, machine, fit)
         elif isinstance(effect, exchange.LookUpImages):
             replies = ((lookup, self.look_up(host, lookup)) for lookup in effect.lookups)
             known = tuple((lookup, image) for lookup, image in replies if image is not None)
             self.heap.at(0.01, self._deliver, host, machine, exchange.ImagesKnown(known))
+
+    def _why_not(self, _host: WorkerHost, check: exchange.CheckProgram) -> Reason:
+        """Why a host cannot run a program; "" if it can."""
+        return say(Code.PULLING) if is_unresolved(check.task) else ""
 
     def look_up(self, _host: WorkerHost, lookup: ImageLookup) -> HostImage | None:
         """A host's reply about an image. The simulated registry never moves a tag."""

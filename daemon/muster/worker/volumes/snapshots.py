@@ -230,14 +230,15 @@ class Replicator:
                 self._upkeep = Report(why_not=f"cannot delete its former replica: {reason}")
                 self._publish()
 
-    async def hand_over(self, directory: str, begin: Begin) -> None:
-        """Send the volume of a program that does not run, until it has arrived."""
+    async def hand_over(self, directory: str, begin: Begin) -> bool:
+        """Try once to send the volume of a program that does not run. True if it has arrived."""
         self._directory = directory
         self._begin = replace(begin, hands_over=True)
         self._has_ended = True
         for node in self._order.to:
-            while not await self._send(node) or self._replicas[node].why_not:
-                await self._clock.sleep(BACKOFF.max_s)
+            if not await self._send(node) or self._replicas[node].why_not:
+                return False
+        return True
 
     async def _serve(self, node: NodeId) -> None:
         """After the end, a final snapshot that does not arrive is sent once more."""

@@ -39,7 +39,9 @@ from muster.worker.instances import (
     not_allowed,
 )
 from muster.worker.volumes.conversions import Converter
+from muster.worker.volumes.failed_disks import FailedDisks
 from muster.worker.volumes.snapshots import (
+    BACKOFF,
     PROGRESS_TIMEOUT_S,
     START_POLL_INTERVAL_S,
     Connected,
@@ -71,6 +73,9 @@ CONNECT_TIMEOUT_S: Final = 15.0
 
 RETAIN_TIMEOUT_S: Final = 60.0
 """How long a new version waits for its snapshot. It may be the fix for a program in trouble."""
+
+RESCUE_ATTEMPTS: Final = 5
+"""How often a host tries to send a volume from a failed disk, before a replica may replace it."""
 
 
 class Volumes:
@@ -105,6 +110,7 @@ class Volumes:
         self._readers: dict[trio.CancelScope, str] = {}
         self._awaited_streams: dict[tuple[NodeId, str], trio.MemorySendChannel[Connected]] = {}
         self._has_images = False
+        self._disks = FailedDisks(clock)
 
     def close(self) -> None:
         """Unmount the images, after all processes have ended. Blocks. Errors: OSError."""
@@ -116,7 +122,10 @@ class Volumes:
         self._known.pop(name, None)
         if data is not None:
             self._known[name] = data
-        self._report(DataKnown(tuple(self._known.values())))
+        self._publish()
+
+    def _publish(self) -> None:
+        self._report(DataKnown(tuple(map(self._disks.described, self._known.values()))))
 
     def _apply_report(self, name: str, report: Report) -> None:
         data = self._known.get(name)
@@ -155,13 +164,30 @@ class Volumes:
             del self._checks[name]
         if reason := self._why_not_here(check.task):
             return Plain(reason)
+        before = self._disks.error(name)
+        await self._disks.probe(name, self.paths(check.task))
+        if (disk_error := self._disks.error(name)) != before:
+            self._publish()
+        try:
+            result = await self._inspect_files(
+                check, is_new=previous != check or before != disk_error
+            )
+        except OSError as error:
+            result = Plain(f"cannot inspect {check.task.data}: {error}")
+        if disk_error:
+            return Plain(f"the disk of {check.task.data} has failed: {disk_error}")
+        return result
+
+    async def _inspect_files(self, check: CheckProgram, *, is_new: bool) -> Reason:
+        """`is_new`: the last inspection was about something else. Errors: OSError."""
+        name = check.name
         exists = any([await trio.Path(each).exists() for each in self.paths(check.task)])
         first = Path(self._directory(check.task))
         if await trio.Path(folder_of(first), IMAGE).exists():
             exists = True
             self._has_images = True
         known = self._known.get(name)
-        has_changed = previous != check or exists != (known is not None)
+        has_changed = is_new or exists != (known is not None)
         if known is not None:  # somebody may have fixed its problem, or deleted what was set aside
             aside_exists = [await trio.Path(each.path).exists() for each in known.aside]
             has_changed |= bool(known.problem) or not all(aside_exists)
@@ -196,10 +222,7 @@ class Volumes:
         converter = self._converters.get(check.name)
         if check.rules is None or (converter and converter.is_copying(check)):
             return ""
-        try:
-            return await trio.to_thread.run_sync(why_no_image, first, check.rules.size_bytes)
-        except OSError as error:
-            return f"cannot inspect {check.task.data}: {error}"
+        return await trio.to_thread.run_sync(why_no_image, first, check.rules.size_bytes)
 
     async def inspect_again(self, name: str) -> None:
         """Inspect a stopped program's volume again, because it was edited."""
@@ -413,7 +436,13 @@ class Volumes:
             except LocalError as error:
                 update(replace(data, problem=str(error)))
             else:
-                await replicator.hand_over(directory, begin)
+                failures = 0
+                while not await replicator.hand_over(directory, begin):
+                    failures = failures + 1 if self._disks.error(check.name) else 0
+                    if failures == RESCUE_ATTEMPTS:
+                        self._disks.give_up(check.name)
+                        self._publish()
+                    await self._clock.sleep(BACKOFF.first_s if failures else BACKOFF.max_s)
 
     # --- instances -------------------------------------------------------------------------------
 

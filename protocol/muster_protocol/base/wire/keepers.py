@@ -114,7 +114,8 @@ class SilenceQuery(msgspec.Struct, frozen=True, array_like=True, tag=52):
 
 class SilenceReport(msgspec.Struct, frozen=True, array_like=True, tag=53):
     """`silent_s` counts from the last noted heartbeat if the keeper `has_heard` one, and otherwise
-    from the keeper's own start."""
+    from the keeper's own start. `stamp`: by its disk, it has noted no heartbeat between this wall
+    time and its start; 0 if it does not know."""
 
     asker: NodeId
     round: UInt
@@ -123,6 +124,7 @@ class SilenceReport(msgspec.Struct, frozen=True, array_like=True, tag=53):
     silent_s: Elapsed
     has_heard: bool = False
     progress: EvictionProgress = EvictionProgress()
+    stamp: Elapsed = 0.0
 
 
 class CensusQuery(msgspec.Struct, frozen=True, array_like=True, tag=54):

@@ -67,11 +67,11 @@ def test_each_record_has_its_revision(store: Store) -> None:
     store.put(f"{MOVES}web/0", record_bytes("n2"))
     stored = store.read()
     assert stored.revision == 6
-    assert stored.programs == {"web": StoredRecord(2, WEB)}
-    assert stored.allocations == {("web", "0"): StoredRecord(3, allocation)}
-    assert stored.sessions == {"5" * 32: StoredRecord(4, session)}
-    assert stored.drains == {"1" * 32: StoredRecord(5, Drain())}
-    assert stored.moves == {("web", "0"): StoredRecord(6, "n2")}
+    assert stored.programs == {"web": StoredRecord(2, WEB, created=2)}
+    assert stored.allocations == {("web", "0"): StoredRecord(3, allocation, created=3)}
+    assert stored.sessions == {"5" * 32: StoredRecord(4, session, created=4)}
+    assert stored.drains == {"1" * 32: StoredRecord(5, Drain(), created=5)}
+    assert stored.moves == {("web", "0"): StoredRecord(6, "n2", created=6)}
 
 
 def test_more_records_than_fit_a_page_are_all_read(store: Store) -> None:

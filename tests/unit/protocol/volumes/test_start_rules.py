@@ -41,6 +41,7 @@ A, B, C = (NodeId(letter * 32) for letter in "abc")
 WALL = 100_000.0
 CLUSTER = "c" * 32
 RULES = DataRules()
+NO_LEASES = SimpleNamespace(has_lease_since=lambda _: False)
 
 
 def has(term: int, number: int = LIVE, *, wall: float = WALL - 20) -> HostData:
@@ -68,6 +69,17 @@ UNMARKED = HostData("wiki", NO_MARK, WALL - 9_000)
 DARK = {"quorate_since": WALL - 15}
 """The quorum is back since 15 s."""
 RESTORED = "d" * 32
+READ_ONLY = replace(has(9), disk_error="Read-only file system")
+UNREADABLE = replace(has(9), disk_error="Input/output error", is_unreadable=True)
+
+
+def after_power_cut(likely_until: float) -> tuple[DataRules, Allocation, KnownData]:
+    """The site was dark from WALL - 9,000 on, and the hosts have had their time to boot."""
+    end = InstanceEnd(node=A, epoch=9, wall=WALL, ran_until=WALL - 600, likely_until=likely_until)
+    newest = NewestReplica(mark=VolumeVersion(9, 10), term=9, seen=WALL - 9_000)
+    facts = known({B: has(9, 10, wall=WALL - 9_000)}, newest=newest, quorate_since=WALL - 600)
+    return RULES, replace(ended(9), ended=end), facts
+
 
 CASES: dict[str, tuple[DataRules, Allocation, KnownData, str]] = {
     "a first start, and no host has the directory": (
@@ -119,6 +131,31 @@ CASES: dict[str, tuple[DataRules, Allocation, KnownData, str]] = {
         newest=NewestReplica(mark=VolumeVersion(9, 10), term=9, seen=WALL - 9_000)), "b 0"),
     "a power cut of the site: its host is there": (
         RULES, ended(9), known({A: has(9), B: has(9, 10)}, **DARK), "a"),
+    "the leader's daemon has restarted, but a lease has held": (
+        RULES, ended(9), known({B: has(9, 10)}, was_steady=True, **DARK), "b 15"),
+    "its host is about to return": (
+        RULES, ended(9), known({B: has(9, 10)}, returning=[A]),
+        "it waits a moment for a, which may be about to return"),
+    "its host is about to return, but another one has all": (
+        RULES, ended(9), known({B: has(9)}, returning=[A]), "b"),
+    "the keepers' stamps show a short loss, and the long one is announced": (
+        *after_power_cut(WALL - 8_980), "b 8400"),
+    "the keepers have no stamps": (
+        *after_power_cut(0.0),
+        "it waits for a, which has its newest data; the replica on b lacks the last 2 h"),
+    "the program was seen after the keepers' stamps": (
+        *after_power_cut(WALL - 9_500),
+        "it waits for a, which has its newest data; the replica on b lacks the last 2 h"),
+    "its disk is read-only, so its data can still move": (
+        RULES, ended(9), known({A: READ_ONLY, B: has(9, 10)}), "a"),
+    "its disk is unreadable": (RULES, ended(9), known({A: UNREADABLE, B: has(9, 10)}), "b 15"),
+    "its disk is unreadable, and the loss is too great": (
+        DataRules(max_loss_s=10), ended(9), known({A: UNREADABLE, B: has(9, 10)}),
+        "its newest data cannot leave the disk of a (Input/output error); "
+        "the replica on b lacks the last 15 s"),
+    "its disk has become unreadable after the final snapshot, and a start has failed there": (
+        RULES, ended(12, A, base=VolumeVersion(9, LIVE), before=VolumeVersion(9, LIVE), node=A),
+        known({A: UNREADABLE, B: has(9)}), "b"),
     "its host is back with a new disk": (
         RULES, ended(9), known({A: None, B: has(9, 10)}, **DARK), "b 15"),
     "a new disk, and no replica": (
@@ -259,7 +296,7 @@ def test_a_replica_that_has_vanished_does_not_count() -> None:
     """Its host has a new disk since, and the sender does not know that yet."""
     sent = SentReplica(B, VolumeVersion(9, LIVE), WALL - 20)
     worker = SimpleNamespace(data={"wiki": replace(has(9), replicas=(sent,))})
-    copies = Replicas(SimpleNamespace(workers={"1": worker}), boot_s=600.0)
+    copies = Replicas(SimpleNamespace(workers={"1": worker}), NO_LEASES, boot_s=600.0)
     program = Program(task=Task(command=("wiki",), data="/srv/wiki"), data=RULES)
     for mark, nodes in ((None, (A,)), (has(9, 10), (A, B))):
         found = {A: has(9), B: mark}
@@ -320,7 +357,10 @@ def test_a_sync_does_not_wait_for_the_host_of_the_replica_to_boot(is_urgent: boo
 
 def test_no_host_starts_a_program_before_its_last_one_has_checked_for_edits() -> None:
     """Also if that host is drained, and so refused whatever it answers."""
-    copies, program = Replicas(SimpleNamespace(workers={}), boot_s=600.0), Program(task=Task())
+    copies, program = (
+        Replicas(SimpleNamespace(workers={}), NO_LEASES, boot_s=600.0),
+        Program(task=Task()),
+    )
     copies.bind(StoredPrograms(), SimpleNamespace(is_checking=lambda node, *_: node == A))
     choices = [Choice(A, "a", "it is drained", 0.0), Choice(B, "b", "", 0.0)]
     judged = copies.restrict(("wiki", "0"), program, ended(9), choices)
@@ -332,7 +372,7 @@ def test_an_earlier_verification_does_not_count_for_the_final_snapshot() -> None
     sender = SimpleNamespace(
         node=A, data={"wiki": replace(has(9), replicas=(SentReplica(B, VolumeVersion(9, LIVE)),))}
     )
-    copies = Replicas(SimpleNamespace(workers={"s": sender}), boot_s=600.0)
+    copies = Replicas(SimpleNamespace(workers={"s": sender}), NO_LEASES, boot_s=600.0)
     found = {B: replace(has(9, 3), verified=5.0)}
     copies.bind(StoredPrograms(), SimpleNamespace(data=lambda *_: found))
     assert copies.start_fields("wiki", Program(task=Task()), ended(9), B) == {"note": UNVERIFIED}
