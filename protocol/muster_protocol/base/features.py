@@ -94,6 +94,7 @@ LIFE_CYCLE = Feature("sizes, expiry, export and migration of agents; removals th
 KEEPERS = Feature("keepers, `muster failover pause`, and a time in `cluster.failover`", 7, 7)
 
 KEEPER_STAMPS = Feature("`--max-loss` does not count the time of a power cut", 8)
+IMPORTS = Feature("`muster data import` reports no lost writes", 8)
 CLONES = Feature("a clone of a host ends no lease of the original", 8, 8)
 FORMER_WORKERS = Feature("a recovered cluster remembers the workers of the old one", 8)
 KEPT_LOCKS = Feature("locks outlast a planned restart of their daemon", 8, control_minor=8)

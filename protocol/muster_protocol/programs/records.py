@@ -736,6 +736,14 @@ class Origin(Record, frozen=True, kw_only=True):
     """For a gated start (`rollouts`): the other nodes that keep `base` until the verdict."""
     likely_until: Wall = 0.0
     """As in `InstanceEnd`. `DataRules.max_loss_s` is judged by this rather than by `until`."""
+    imported_wall: Wall = 0.0
+    """`use_wall` of the newest import. The data that it has replaced are no loss."""
+
+    @property
+    def has_loss(self) -> bool:
+        """Whether the start lacks changes that nobody has meant to replace."""
+        is_import = self.is_told and self.imported_wall == self.use_wall > 0
+        return self.base != self.before and not is_import
 
 
 class Allocation(Record, frozen=True, kw_only=True):

@@ -192,7 +192,12 @@ class Director:
         self._returning.update(stored, now=now)
         self._replicas.bind(pending, hosts)
         changes += self._replicas.follow(
-            names, left=left, quorate_since=quorate_since, now=now, wall=wall
+            names,
+            left=left,
+            quorate_since=quorate_since,
+            cluster_version=self._trials.cluster_version(),
+            now=now,
+            wall=wall,
         )
         self._rebalancing.add_loads(hosts, now=now)
         may_assign = now - self._since >= NEW_LEADER_DELAY_S or self._is_failing_over(stored)

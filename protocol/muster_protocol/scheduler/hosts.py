@@ -248,7 +248,7 @@ class Hosts:
     def loss(self, allocation: Allocation) -> dict[str, object]:
         """The data of a signal about a start that lacks the newest changes."""
         origin = allocation.origin
-        if origin is None or origin.base == origin.before:
+        if origin is None or not origin.has_loss:
             return {}
         since, until = map(datetime.fromtimestamp, (origin.wall, origin.until))
         lost = f"changes from {since:%H:%M:%S} to at most {until:%H:%M:%S} are missing"

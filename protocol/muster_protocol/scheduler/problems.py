@@ -460,7 +460,14 @@ def _of_lost_changes(
         if len(stranded) == 1 and (number := _rolled_back_on(overview, name, node, until)):
             text = f"{host} keeps what the failed version {number} of {name} wrote "
             severity = Severity.INFO  # the alert about the rollback has said so
-        if node == origin.node and origin.base < origin.before:
+        if (
+            until <= origin.imported_wall + CLOCK_SKEW_S
+            and not origin.has_loss
+            and origin.imported_wall
+        ):
+            text = f"{host} keeps the data of {name} that an import has replaced, written "
+            severity = Severity.INFO
+        elif node == origin.node and origin.base < origin.before:
             if until < origin.wall:  # after a power cut, that host knows only when its run began
                 until = origin.until
             text += f"from {_local(origin.wall)} "

@@ -13,6 +13,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from muster_protocol.base import features
 from muster_protocol.programs.exchange import DataOrder, HostData, Phase, SentReplica
 from muster_protocol.programs.reasons import Code, Plain, Reason, cause_of, code_of
 from muster_protocol.programs.records import (
@@ -123,6 +124,7 @@ class Replicas:
         *,
         left: Collection[NodeId],
         quorate_since: float,
+        cluster_version: int,
         now: float,
         wall: float,
     ) -> list[PlannedChange]:
@@ -140,6 +142,7 @@ class Replicas:
             revision=self._stored.revision,
             wall=wall,
             returning=self._returning.with_volumes(),
+            notes_imports=features.IMPORTS.in_cluster(cluster_version),
         )
         changes = self._events.new(self._hosts.name, wall)
         self.waits = {}

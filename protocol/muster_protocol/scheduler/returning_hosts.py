@@ -82,7 +82,7 @@ class ReturningHosts:
             if worker.renew.is_new and sessions.may_answer(session) and worker.node not in present
         }
         self._watched = {}
-        awaited_since = {}
+        awaited_since: dict[str, float] = {}
         for allocation in _of_volumes(stored):
             node = NodeId(allocation.node)
             if allocation.session in stored.sessions:

@@ -80,6 +80,8 @@ LOST_MAX: Final = 20
 FORMER: Final = "a former host"
 """A node whose name the cluster does not know any more, such as after a restore."""
 
+_FAILOVERS: Final = Code.HOST_LOST, Code.LEASE_EXPIRED, Code.SESSION_CLOSED, Code.EVICTED
+
 
 Lost = tuple[tuple[VolumeVersion, VolumeVersion], ...]
 
@@ -102,7 +104,7 @@ class KnownData(msgspec.Struct, frozen=True):
     the store, so no mark has a later term. `home`: the node where the program ran, or its unit
     runs, before it had data. `is_gated`: the newest start was, and its version has not passed.
     `was_steady`: some host has held its lease since the program was last seen. `returning`: the
-    hosts that are away, but about to return.
+    hosts that are away, but about to return. `notes_imports`: the cluster has `features.IMPORTS`.
     """
 
     found: Mapping[NodeId, HostData | None] = {}
@@ -118,6 +120,7 @@ class KnownData(msgspec.Struct, frozen=True):
     is_gated: bool = False
     was_steady: bool = False
     returning: Collection[str] = ()
+    notes_imports: bool = False
 
     def names(self, nodes: Collection[str]) -> str:
         return ", ".join(sorted(map(self.label, nodes)))
@@ -148,7 +151,7 @@ def choose(rules: DataRules, allocation: Allocation, known: KnownData) -> DataCh
     ended = _ended(allocation, known)
     found = known.found
     if rules.use_wall > ended.use_wall:
-        return _as_chosen(rules, ended, known)
+        return _as_chosen(rules, allocation, ended, known)
     if (
         known.is_gated
         and allocation.origin
@@ -201,17 +204,22 @@ def _was_stopped(allocation: Allocation, origin: Origin) -> bool:
     ended = allocation.ended
     if ended is None or ended.epoch != origin.before.term or ended.code is None:
         return False
-    failovers = Code.LEASE_EXPIRED, Code.SESSION_CLOSED, Code.EVICTED
-    return ended.was_interrupted and code_of(ended.reason) not in failovers
+    return ended.was_interrupted and code_of(ended.reason) not in _FAILOVERS
 
 
-def _as_chosen(rules: DataRules, ended: Origin, known: KnownData) -> DataChoice:
+def _as_chosen(
+    rules: DataRules, allocation: Allocation, ended: Origin, known: KnownData
+) -> DataChoice:
     """An operator has chosen the volume of one host. All newer data are set aside."""
     node = next((each for each in known.found if known.name(each) == rules.use), None)
     if node is None:
         return DataChoice(why_not=say(Code.AWAITS_CHOSEN_HOST, host=rules.use))
     data = known.found[node]
     origin = _begin(data.mark if data is not None else NO_MARK, (node,), ended, known)
+    # Imported files have no mark. After a failure of the last host, its loss is real.
+    has_failed = allocation.ended is not None and code_of(allocation.ended.reason) in _FAILOVERS
+    if data is not None and data.mark == NO_MARK and not has_failed and known.notes_imports:
+        origin = replace(origin, imported_wall=rules.use_wall)
     return DataChoice((node,), replace(origin, use_wall=rules.use_wall, is_told=True))
 
 
@@ -276,6 +284,7 @@ def _begin(
         until=until,
         lost=lost,
         use_wall=ended.use_wall,
+        imported_wall=ended.imported_wall,
         cluster=known.cluster,
         likely_until=0.0 if is_newest else ended.likely_until,
     )

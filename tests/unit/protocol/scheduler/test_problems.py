@@ -355,6 +355,15 @@ def test_the_newest_lost_changes_are_reported_and_not_the_files_of_a_package() -
     assert text.endswith(": /srv/.wiki.muster/aside-2 (one of 2: muster data wiki)")
 
 
+def test_the_data_that_an_import_has_replaced_raise_no_alert() -> None:
+    here = runs(node=HOST, origin=Origin(imported_wall=NOON))
+    before, after = (HostData("wiki", aside=(SetAside("/aside", NOON + s),)) for s in (-5, 500))
+    ((severity, text, _),) = of_data(here, DataView(hosts={HOST: before}))
+    assert (severity, "that an import has replaced" in text) == ("info", True)
+    ((severity, _, _),) = of_data(here, DataView(hosts={HOST: after}))
+    assert severity == "warning"
+
+
 def test_changes_that_the_ingress_has_lost_need_no_operator() -> None:
     ingress = replace(WIKI, task=replace(WIKI.task, command=("muster-ingress",)))
     view = DataView(hosts={HOST: HostData("wiki", aside=(SetAside("/aside", NOON),))})

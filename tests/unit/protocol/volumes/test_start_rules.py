@@ -151,8 +151,8 @@ CASES: dict[str, tuple[DataRules, Allocation, KnownData, str]] = {
     "its disk is unreadable": (RULES, ended(9), known({A: UNREADABLE, B: has(9, 10)}), "b 15"),
     "its disk is unreadable, and the loss is too great": (
         DataRules(max_loss_s=10), ended(9), known({A: UNREADABLE, B: has(9, 10)}),
-        "its newest data cannot leave the disk of a (Input/output error); "
-        "the replica on b lacks the last 15 s"),
+        ("its newest data cannot leave the disk of a (Input/output error); "
+         "the replica on b lacks the last 15 s")),
     "its disk has become unreadable after the final snapshot, and a start has failed there": (
         RULES, ended(12, A, base=VolumeVersion(9, LIVE), before=VolumeVersion(9, LIVE), node=A),
         known({A: UNREADABLE, B: has(9)}), "b"),
@@ -225,6 +225,20 @@ def test_all_that_a_person_has_not_chosen_is_kept_aside() -> None:
     assert arrival(VolumeVersion(9, LIVE), 21, lost) == "aside"
     assert arrival(VolumeVersion(20, 3), 21, lost) == "aside", "also on a host that is silent"
     assert arrival(VolumeVersion(7, 3), 21, lost) == "take"
+
+
+@pytest.mark.parametrize(
+    ("chosen", "why", "has_loss"),
+    [(UNMARKED, "", False), (has(7), "", True), (UNMARKED, str(say(Code.HOST_LOST)), True)],
+)
+def test_an_import_is_no_loss_unless_the_last_host_has_failed(chosen, why, has_loss) -> None:
+    allocation = replace(ended(9), ended=InstanceEnd(node=A, epoch=9, wall=WALL - 5, why=why))
+    facts = known({A: has(9), B: chosen}, notes_imports=True)
+    origin = choose(DataRules(use="b", use_wall=WALL), allocation, facts).origin
+    assert origin.has_loss == has_loss
+    later = replace(ended(21, B), origin=origin)
+    facts = known({C: has(21, 3)}, newest=NewestReplica(term=21, seen=WALL))
+    assert choose(DataRules(use="b", use_wall=WALL), later, facts).origin.has_loss
 
 
 def test_a_volume_that_was_given_up_can_be_chosen_again() -> None:
