@@ -1,4 +1,4 @@
-"""Time from a power cut until a program runs again, beside 0.5.0.
+"""Time from a power cut until a program runs again, beside 0.6.0.
 
 Run by `make bench NAME=recovery`, as root. Each side has three hosts in network namespaces, and
 the sides take turns. Every other cut hits the leader. The program's ledger gives the time.
@@ -20,7 +20,7 @@ from testkit.namespaces import can_make_namespaces
 from testkit.recording import Record, add_record_option, recording
 from testkit.takeover import ADDRESS, TIMEOUT_S, TIMEOUTS_S, Site, site
 
-RELEASE: Final = "0.5.0"
+RELEASE: Final = "0.6.0"
 
 
 def power_cut(hosts: Site, *, is_leader: bool, delay_s: float) -> float:
@@ -41,10 +41,10 @@ def power_cut(hosts: Site, *, is_leader: bool, delay_s: float) -> float:
     return ledger.runs()[starts].first - cut
 
 
-def measure(setting: str, cuts: int, release: Path, record: Record) -> None:
+def measure(setting: str, cuts: int, options: list[str], release: Path, record: Record) -> None:
     with site(setting) as ours, site(setting, release) as theirs:
         sides = {"muster": ours, RELEASE: theirs}
-        ledgers = [each.run("web", "--address", f"{ADDRESS}/24") for each in sides.values()]
+        ledgers = [each.run("web", *options) for each in sides.values()]
         for number in range(cuts):
             case = f"{setting}, {'leader' if number % 2 else 'follower'}"
             for side, hosts in sides.items():
@@ -58,15 +58,19 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--cuts", type=int, default=20, help="of each side, with each setting")
     parser.add_argument("--settings", nargs="+", choices=TIMEOUTS_S, default=list(TIMEOUTS_S))
+    parser.add_argument("--volume", action="store_true", help="give the program a volume")
     add_record_option(parser)
     arguments = parser.parse_args()
+    options = ["--address", f"{ADDRESS}/24"]
+    if arguments.volume:
+        options += ["--data", "/srv/web", "--data-replicas", "2", "--data-every", "1s"]
     if not can_make_namespaces():
         print("bench recovery: needs root and network namespaces", file=sys.stderr)
         return 1
     try:
         with recording("recovery", arguments) as record, compiled_release(RELEASE) as release:
             for setting in arguments.settings:
-                measure(setting, arguments.cuts, release, record)
+                measure(setting, arguments.cuts, options, release, record)
     except MusterError as error:
         print(f"bench recovery: {error}", file=sys.stderr)
         return 1

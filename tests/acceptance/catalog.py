@@ -54,7 +54,7 @@ TESTS: Final = {
     "gpus": Acceptance("--faults 2"),
     "shared": Acceptance("--minutes 0.25 --idle 0", True, ("iproute2", "libfaketime")),
     "data": Acceptance(
-        "--runs 1 --mib 2 --only moves,killed,power",
+        "--runs 1 --mib 2 --only moves,killed,worker,power",
         True,
         ("iproute2", "e2fsprogs", "mount", "postgresql", "redis-server"),
     ),

@@ -5,9 +5,9 @@ on three hosts, each with a network and a disk of its own. On each host a client
 the time, and remembers each acknowledged write.
 
 After each fault, the database has to be valid. It may lack only writes of the time that muster has
-announced as lost, and its old host must have kept them aside. A planned move, and a power cut of
-all hosts, may lose nothing at all. The exit code is 1 if something else was missing, or if two
-instances answered at the same time.
+announced as lost, and its old host must have kept them aside. A planned move, a killed worker, a
+short reboot, and a power cut of all hosts may lose nothing at all. The exit code is 1 if something
+else was missing, or if two instances answered at the same time.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence, Set
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Final
@@ -54,6 +54,13 @@ BOOT_S: Final = 6.0
 
 ANY_MOMENT_S: Final = 6.0
 """Longer than the time between two snapshots."""
+
+RESTART_S: Final = 15.0
+"""A killed worker starts again within this time, so sometimes after the end of its lease."""
+
+REBOOT_FAILOVER: Final = "90s"
+REBOOT_S: Final = 70.0
+"""A host is off for at most this time, and needs some seconds to boot."""
 
 UNEXPECTED_SHOWN: Final = 3
 
@@ -209,13 +216,33 @@ def cut(bench: Bench) -> list[float]:
     return took
 
 
-def elsewhere(bench: Bench, host: Host) -> list[float]:
-    """How long it takes until each database serves on another host."""
-    others = bench.hosts.keys() - {host.name}
+def worker(bench: Bench) -> list[float]:
+    host = bench.gather()
+    host.kill_worker()
     began = time.time()
+    time.sleep(RESTART_S * bench.chance.random() ** 3)
+    host.start_worker()
+    return served_s(bench, began, bench.hosts.keys())
+
+
+def reboot(bench: Bench) -> list[float]:
+    host = bench.gather()
+    host.cut_power()
+    began = time.time()
+    time.sleep(bench.chance.uniform(0, REBOOT_S))
+    host.boot()
+    return served_s(bench, began, bench.hosts.keys())
+
+
+def elsewhere(bench: Bench, host: Host) -> list[float]:
+    return served_s(bench, time.time(), bench.hosts.keys() - {host.name})
+
+
+def served_s(bench: Bench, began: float, names: Set[str]) -> list[float]:
+    """How long it takes until each database serves on one of these hosts."""
     return [
         wait_for(
-            functools.partial(ledger.first_after, began, others),
+            functools.partial(ledger.first_after, began, names),
             RECOVERY_TIMEOUT_S,
             f"{ledger.name} does not serve again",
         )
@@ -234,11 +261,7 @@ def power(bench: Bench) -> list[float]:
     for host in made:
         host.boot()  # from this thread: the kernel ends its processes with it
         time.sleep(bench.chance.uniform(0, BOOT_S))
-    serve = [functools.partial(each.first_after, began, bench.hosts) for each in bench.ledgers]
-    return [
-        wait_for(each, RECOVERY_TIMEOUT_S, "a database does not serve again") - began
-        for each in serve
-    ]
+    return served_s(bench, began, bench.hosts.keys())
 
 
 class Fault(msgspec.Struct, frozen=True):
@@ -247,12 +270,15 @@ class Fault(msgspec.Struct, frozen=True):
     title: str
     runs: int
     run: Callable[[Bench], list[float]]
+    may_lose: bool = False
 
 
 FAULTS: Final = {
     "moves": Fault("planned move", 30, moves),
-    "killed": Fault("power cut of its host", 30, killed),
-    "cut": Fault("host cut off", 10, cut),
+    "killed": Fault("power cut of its host", 30, killed, may_lose=True),
+    "cut": Fault("host cut off", 10, cut, may_lose=True),
+    "worker": Fault("killed worker", 30, worker),
+    "reboot": Fault(f"reboot within {REBOOT_FAILOVER}", 10, reboot),
     "power": Fault("power cut of all hosts", 10, power),
 }
 
@@ -263,19 +289,21 @@ def once(bench: Bench, fault: Fault) -> dict[str, Result]:
     took = fault.run(bench)
     bench.settle()
     return {
-        ledger.name: judge(bench, ledger, since, recovery_s)
+        ledger.name: judge(bench, ledger, since, recovery_s, may_lose=fault.may_lose)
         for ledger, recovery_s in zip(bench.ledgers, took, strict=True)
     }
 
 
-def judge(bench: Bench, ledger: Ledger, since: float, recovery_s: float) -> Result:
+def judge(
+    bench: Bench, ledger: Ledger, since: float, recovery_s: float, *, may_lose: bool
+) -> Result:
     """Compare the ledger with the database, and with what muster has announced since then."""
     losses = bench.losses(ledger.name, since)
     missing = ledger.missing()
     unexpected = [
         each
         for each in missing
-        if not any(low <= each.done and each.sent <= high for low, high in losses)
+        if not (may_lose and any(low <= each.done and each.sent <= high for low, high in losses))
     ]
     if ledger.name == "sqlite" and missing:
         kept = set[int]()
@@ -344,7 +372,11 @@ def figures(rows: Sequence[Result]) -> list[str]:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--only", default=",".join(FAULTS), help="faults, with commas between")
+    parser.add_argument(
+        "--only",
+        default=",".join(name for name in FAULTS if name != "reboot"),
+        help=f"faults, with commas between; with reboot, the failover time is {REBOOT_FAILOVER}",
+    )
     parser.add_argument("--database", default=",".join(DATABASES), help="the same for databases")
     parser.add_argument("--runs", type=int, help="of each fault")
     parser.add_argument("--mib", type=int, default=20, help="the content of each database")
@@ -384,6 +416,7 @@ def started(args: argparse.Namespace, databases: Sequence[str]) -> Iterator[Benc
     """The hosts, with the databases under load."""
     users = sorted({DATABASES[name].user for name in databases})
     settings = {
+        "cluster": {"failover": REBOOT_FAILOVER if "reboot" in args.only else "default"},
         "node": {"state_dir": f"{DISK}/muster/state"},
         "worker": {
             "state_dir": f"{DISK}/muster/worker",

@@ -57,7 +57,20 @@ class Host(LanHost):
         self.reconnect()
         self.start_daemon()
         self.node.keeper = self._launch(KEEPER)
+        self.start_worker()
+
+    def start_worker(self) -> None:
         self.node.worker = self._launch(WORKER)
+
+    def kill_worker(self) -> None:
+        """Kill the worker, and then its programs, as systemd does."""
+        assert self.node.worker is not None
+        self.node.worker.kill()
+        self.node.worker.wait()
+        group = self._group / WORKER
+        (group / "cgroup.kill").write_text("1")
+        events = group / "cgroup.events"
+        wait_for(lambda: "populated 0" in events.read_text(), END_TIMEOUT_S, "programs go on")
 
     def start_daemon(self) -> None:
         self.node.process = self._launch(DAEMON)
