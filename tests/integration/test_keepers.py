@@ -2,13 +2,26 @@
 
 from __future__ import annotations
 
+import contextlib
 import socket
 import time
 
 import pytest
+from msgspec.structs import replace
 
 from integration.test_programs import muster
-from muster.node.commands.local_cluster import wait_for
+from muster.entry_points import KEEPER
+from muster.node.commands.local_cluster import launch, wait_for
+from muster_protocol.base.wire.framing import encode
+from muster_protocol.base.wire.keepers import (
+    KeeperSettings,
+    LeaseBeat,
+    SilenceQuery,
+    signed,
+    verified,
+)
+from muster_protocol.programs.keeper import STAMP_AHEAD_S, STAMP_INTERVAL_S
+from muster_protocol.types import Address, NodeId
 from testkit.daemons import IN_TIME_S
 from testkit.leases import is_kept
 from testkit.ledger import Ledger
@@ -16,6 +29,7 @@ from testkit.ledger import Ledger
 pytestmark = pytest.mark.integration
 
 BEYOND_THE_LEASE_S = 11.0
+NODE = NodeId("a" * 32)
 
 COUNTER = """
 trap 'echo last words >> "$MUSTER_DATA/lines"; exit' TERM
@@ -92,3 +106,39 @@ def test_a_dead_daemon_costs_no_write_and_no_program_that_cannot_move(cluster):
     lines = wait_for(continued, 3 * IN_TIME_S, "the program has not moved")
     assert lines[:-1] == [*before, "last words"]
     assert_runs_on(pinned, 1.0)
+
+
+def test_a_keeper_reports_after_its_restart_when_it_has_granted_its_last_lease(tmp_path):
+    with socket.socket(type=socket.SOCK_DGRAM) as udp:
+        udp.bind(("127.0.0.1", 0))
+        address = udp.getsockname()
+    settings = KeeperSettings(NODE, "cluster", Address(*address), (bytes(32),))
+    (tmp_path / "muster.keeper").write_bytes(encode(settings))
+    stamp = tmp_path / "stamp"
+
+    def request(message):
+        with socket.socket(type=socket.SOCK_DGRAM) as udp, contextlib.suppress(TimeoutError):
+            udp.settimeout(0.2)
+            udp.sendto(signed(message, settings.keys), address)
+            return verified(udp.recv(2_000), settings.keys)
+        return None
+
+    @contextlib.contextmanager
+    def running():
+        keeper = launch(KEEPER, tmp_path / "muster.toml", options=("--stamp", str(stamp)))
+        try:
+            yield wait_for(lambda: request(SilenceQuery(NODE, 1, "session")), IN_TIME_S, "silent")
+        finally:
+            keeper.kill()
+            keeper.wait()
+
+    stamp.write_bytes(bytes(11))  # as a power cut may leave it
+    with running() as report:
+        assert report.stamp == 0
+        beat = LeaseBeat("cluster", NODE, "session", 1, NODE, 0)
+        token = wait_for(lambda: request(beat), IN_TIME_S, "no token").token
+        granted = time.time()
+        request(replace(beat, token=token))
+        wait_for(lambda: stamp.read_bytes() != bytes(11), IN_TIME_S, "there is no stamp")
+    with running() as report:
+        assert granted + STAMP_INTERVAL_S < report.stamp < time.time() + STAMP_AHEAD_S + 1

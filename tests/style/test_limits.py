@@ -19,6 +19,7 @@ from muster_protocol.base import features
 from muster_protocol.membership.config import MembershipConfig
 from muster_protocol.programs import artifacts, failover
 from muster_protocol.programs.records import DIRECTORIES_MAX, DataRules, Health, frozen_fraction_max
+from muster_protocol.scheduler import returning_hosts
 from muster_protocol.store import leases, reserve
 
 PAGE = (Path(__file__).parents[2] / "docs/reference/limits.md").read_text(encoding="utf-8")
@@ -98,6 +99,7 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
                                                leases.LEASE_S - leases.ASK_TO_STOP_S],
         "eviction": [protocol("scheduler.evictions:EVICT_AFTER_S"),
                      protocol("scheduler.evictions:EVICT_DEPENDENTS_AFTER_S")],
+        "wait for a returning host": [returning_hosts.INSTANCE_WAIT_S],
         "pause of failover": [limits.PAUSE_MAX_S],
         "leader election": [protocol("store.raft.elections:ELECTION_MIN_S"),
                             protocol("store.raft.elections:ELECTION_MAX_S")],
@@ -311,7 +313,9 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
         "time to read a volume when verifying a move": [daemon("volumes.scrub:REUSE_THRESHOLD_S")],
         "replicas on other hosts": [DataRules().copies, field(DataRules, "copies").le],
         "changes that a failover may lose": [DataRules().max_loss_s],
-        "wait for the last host after a power cut of all hosts": [
+        "wait for a host whose daemon answers, or whose worker has just started": [
+            returning_hosts.VOLUME_WAIT_S],
+        "wait for the last host after an outage of the whole site": [
             CONFIG.cluster.hosts_boot_within_s],
     },
     "Agents": {

@@ -95,7 +95,7 @@ class ClusterSection(Section, frozen=True, kw_only=True):
     replace_voter_after_s: Annotated[float, msgspec.Meta(ge=10.0, le=604_800.0)] = REPLACE_TIMEOUT_S
     """How long a voter may be unresponsive until another member that has the log gets its seat."""
     hosts_boot_within_s: Annotated[float, msgspec.Meta(ge=0.0, le=604_800.0)] = BOOT_S
-    """After a power cut of the whole site, a program with a volume waits for its last host so long.
+    """After an outage of the whole site, a program with a volume waits for its last host so long.
     Then it starts from a replica."""
     witness: bool = False
     """This node only votes, and stores no data: the third device for a site with two nodes. It does
