@@ -323,7 +323,8 @@ class PutResult(Result, frozen=True, kw_only=True):
     `restarts`: instances that run end, and start again. `note`: what the user should know; may be
     "". `number`: of this declaration in the history. `before`, `after`: the program as it was and
     as it is stored; only for a dry run that changes it. `members`: if a group runs on, the members
-    that are replaced, added or removed."""
+    that are replaced, added or removed. `skips_newer_data`: its `data-from` names a host with an
+    older copy, as the note explains."""
 
     schema: str = "muster.program-put/1"
     name: str
@@ -335,6 +336,7 @@ class PutResult(Result, frozen=True, kw_only=True):
     before: Program | None = None
     after: Program | None = None
     members: list[str] = []
+    skips_newer_data: bool = False
 
 
 class ApplyResult(Result, frozen=True, kw_only=True):

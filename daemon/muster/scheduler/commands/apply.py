@@ -80,6 +80,11 @@ def arguments(parser: Parser) -> None:
         action="store_true",
         help="let a container start on an empty folder in place of the one with its data",
     )
+    parser.add_argument(
+        "--allow-older",
+        action="store_true",
+        help="let `data-from` take an older copy than the newest data of a removed program",
+    )
     answer = parser.add_mutually_exclusive_group()
     answer.add_argument("--yes", action="store_true", help="do not ask for confirmation")
     answer.add_argument("--dry-run", action="store_true", help="only show the plan")
@@ -119,6 +124,7 @@ def apply_tables(
         fields["expected"] = project.basis if project else basis_of(running.get(name))
     plan = _plan(args, context, wanted, running)
     check_folders(context, plan.programs, is_allowed=args.allow_empty)
+    _check_newest_data(plan, is_allowed=args.allow_older)
     if project is not None:  # a project says nothing about other programs, and takes no --prune
         plan = replace(plan, kept=[])
     changes = [step.name for step in plan.programs if step.outcome != "unchanged"]
@@ -146,6 +152,16 @@ def apply_tables(
         name: wanted[name]["program"] for name in waited_for if "stays_stopped" not in wanted[name]
     }
     return _wait(context, programs, numbers, plan.removed)
+
+
+def _check_newest_data(plan: ApplyResult, *, is_allowed: bool) -> None:
+    """A file often keeps the `data-from` of its first deployment. Errors: UsageError."""
+    notes = [f"{step.name}: {step.note}" for step in plan.programs if step.skips_newer_data]
+    if is_allowed and not notes:
+        raise UsageError("--allow-older has no effect: no `data-from` names an older copy")
+    if notes and not is_allowed:
+        hint = "remove `data-from` to go on with the newest data, or add --allow-older"
+        raise Misused("\n".join(notes), hint)
 
 
 def _with_pull(file: str, wanted: dict[str, dict[str, Any]]) -> dict[str, dict[str, Any]]:

@@ -20,6 +20,7 @@ from muster.scheduler.handlers.name_claims import name_note, with_name_rank
 from muster.scheduler.handlers.removed_volumes import (
     check_removed,
     check_removed_image,
+    newer_data,
     removed_folders,
 )
 from muster.scheduler.handlers.route_claims import claimed
@@ -132,6 +133,7 @@ class DeclarationHandlers(LeaderHandlers):
                 return p.PutResult(name=name, outcome="pulling")
             after = self._next_record(versions, updated, records, params, same_secrets)
             after = _stopped(before, after, has_new_files) if params.stays_stopped else after
+            self._check_hosts(after, before)
             result = _put_result(name, versions, after, has_new_files=has_new_files)
             # What changes nothing is never stale: several hosts may apply one file at once.
             check_basis(name, params.expected if after != before else None, before)
@@ -161,8 +163,9 @@ class DeclarationHandlers(LeaderHandlers):
         note = note or size_note(before, after)
         note = note or _why_unprotected(versions, after) or await self._note(params, after)
         notes = note, _why_unchecked(name, after), await name_note(records, name, after)
-        note = "; ".join(filter(None, notes))
-        return replace(result, number=after.number, note=note)
+        newer = await newer_data(self._node, records, after, before)
+        note = "; ".join(filter(None, (*notes, newer)))
+        return replace(result, number=after.number, note=note, skips_newer_data=bool(newer))
 
     async def _with_kept_secrets(
         self, records: StoredRecords, versions: Versions, params: p.PutParams, wanted: Program
@@ -280,7 +283,12 @@ class DeclarationHandlers(LeaderHandlers):
         """What the user should know about a declaration."""
         chosen = params.program.data.use if params.program.data is not None else ""
         if after.data is not None and chosen not in ("", after.data.use):
-            return f"{params.name} keeps its data: muster data use {params.name} {chosen}"
+            return (
+                f"{params.name} keeps its data, because `data-from` counts only for the first start"
+            )
+        members = self._node.names().values()
+        if retired := [node for node in (*after.on, *after.prefer) if node not in members]:
+            return f"{params.name} names {retired[0]}, which is no member any more"
         if any(
             declare.starts_container(task.command) for task in (after.task, *after.task.members)
         ):
@@ -303,11 +311,16 @@ class DeclarationHandlers(LeaderHandlers):
         has_smtp = self._node.config.alerts.smtp != AlertsSection().smtp
         return NO_SMTP if after.email_to and not has_smtp else ""
 
+    def _check_hosts(self, after: Program, before: Program | None) -> None:
+        """Errors: Refused if a newly named host is no member. One that was retired since an earlier
+        release must not block this one."""
+        known = _named_hosts(before) if before is not None else ()
+        for node in _named_hosts(after):
+            if node not in known:
+                self._check_member(node)
+
     async def _check_requirements(self, wanted: Program) -> None:
-        """Errors: Refused if the cluster lacks a member or a version that this program needs."""
-        chosen = (wanted.data.use,) if wanted.data and wanted.data.use else ()
-        for node in (*wanted.on, *wanted.prefer, *chosen):
-            self._check_member(node)
+        """Errors: Refused if the cluster lacks a version that this program needs."""
         for feature, use in required_features(wanted).items():
             if feature in ACCEPTED_EARLY:
                 await until_cluster_version(self._node, feature)
@@ -360,6 +373,7 @@ class DeclarationHandlers(LeaderHandlers):
     ) -> Program:
         """Check a program from a backup like a new one, and store its files and a new token.
         Returns its record, which keeps the digests of its images. Errors: UsageError, Refused."""
+        self._check_hosts(saved, None)
         await self._check_requirements(saved)
         size = sum(map(len, secrets.values()))
         # The saved record is complete already, so only the checks matter.
@@ -627,3 +641,8 @@ def _put_result(
     if not restarts or needs_snapshot or versions.is_gated or replaced is None:
         return result
     return replace(result, restarts=bool(replaced), members=list(replaced))
+
+
+def _named_hosts(program: Program) -> tuple[str, ...]:
+    chosen = (program.data.use,) if program.data and program.data.use else ()
+    return *program.on, *program.prefer, *chosen

@@ -161,6 +161,28 @@ async def check_removed(
             )
 
 
+async def newer_data(
+    node: ProgramHandlerContext, records: StoredRecords, after: Program, before: Program | None
+) -> str:
+    """A note if `data-from` passes over the newest data of a removed program; "" if it does not."""
+    rules = after.data
+    chosen_wall = before.data.use_wall if before is not None and before.data is not None else 0.0
+    if rules is None or rules.use_wall == chosen_wall:  # it makes no new choice
+        return ""
+    names = node.names()
+    for entry in await records.list_prefix(REMOVED):
+        removed = _REMOVED.decode(entry.value)
+        newest = [names[each] for each in map(NodeId, removed.nodes) if each in names]
+        is_ours = any(overlap(removed.directory, path) for path in after.task.volume)
+        is_tried = rules.use == names.get(NodeId(removed.tried_on))
+        if is_ours and newest and rules.use not in newest and not is_tried:
+            return (
+                f"`data-from` takes {removed.directory} from {rules.use}, but the newest data of "
+                f"the removed program {removed.name} are on {' and '.join(sorted(newest))}"
+            )
+    return ""
+
+
 async def check_removed_image(
     records: StoredRecords, wanted: Program, before: Program | None
 ) -> None:

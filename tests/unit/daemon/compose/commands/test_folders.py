@@ -268,3 +268,20 @@ def test_a_new_key_for_a_volume_of_an_earlier_release_is_refused_with_a_remedy(s
     assert "in place of /srv/shop/db" in output
     shop.apply(CI, {"db": ["pg:/data"]}, "pg: {name: db}")
     assert shop.paths() == before
+
+
+def test_a_forgotten_data_from_needs_consent_to_take_an_older_copy(shop):
+    def apply(line, *options):
+        file = shop.top / "shop.toml"
+        file.write_text(f'[shop]\ncommand = "serve"\ndata = "/srv/shop"\n{line}')
+        return muster(*shop.socket, "apply", str(file), "--yes", *options)
+
+    assert "has no effect" in apply('on = ["h2"]', "--allow-older").stderr
+    assert apply('on = ["h2"]').code == 0
+    shop.model.run(5.0)
+    trio.run(partial(shop.model.ask, "programs.remove", name="shop"))
+    shop.model.run(5.0)
+    refused = apply('data-from = "h1"')
+    assert (refused.code, "are on h2" in refused.stderr) == (2, True)
+    assert apply('data-from = "h1"', "--allow-older").code == 0
+    assert apply('data-from = "h1"').code == 0

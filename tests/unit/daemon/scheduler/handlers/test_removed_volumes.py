@@ -98,3 +98,24 @@ async def test_a_full_store_lets_a_program_be_removed(daemon: ProgramsDaemon) ->
     daemon.cluster.submit = full
     await run_and_remove(daemon, "/srv/c", on="h1")
     assert not (await daemon.ask("programs.list")).programs
+
+
+@pytest.mark.parametrize(("chosen", "skips"), [("h1", True), ("h2", False)])
+async def test_a_choice_of_older_data_is_noted_once(daemon: ProgramsDaemon, chosen, skips) -> None:
+    result = await put(daemon, "wiki", "/srv/b", data=DataRules(use=chosen))
+    assert (result.skips_newer_data, "are on h2" in result.note) == (skips, skips)
+    assert not (await put(daemon, "wiki", "/srv/b", data=DataRules(use=chosen))).skips_newer_data
+
+
+@pytest.mark.parametrize(
+    "options", [{"data": DataRules(use="h1")}, {"prefer": ("h1",)}, {"on": ("h1", "h2")}]
+)
+async def test_a_retired_host_blocks_no_release(daemon: ProgramsDaemon, options) -> None:
+    await put(daemon, "wiki", "/srv/new", **options)
+    daemon.run(5.0)
+    names = {node: name for node, name in daemon.node.names().items() if name != "h1"}
+    daemon.node.names = lambda: names
+    result = await put(daemon, "wiki", "/srv/new", labels={"a": "b"}, **options)
+    assert (result.outcome, "no member" in result.note) == ("changed", "data" not in options)
+    with pytest.raises(Refused, match="there is no member 'h1'"):
+        await put(daemon, "other", "/srv/other", **options)
