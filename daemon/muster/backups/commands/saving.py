@@ -108,6 +108,8 @@ def _save(context: Context, stage: Path, timeout_s: float | None) -> m.Manifest:
         shared, shared_keys = repeated(context, lambda: _save_shared(context, stage / m.SHARED))
     except MusterError as error:
         missing[m.SHARED] = str(error)
+    # An application writes a file before the row that names it. In this order, no row lacks one.
+    saved_databases, missing_databases = databases.save(context, state, stage)
     for name in _names_with_volumes(state):
         file = m.volume_file(name)
         try:
@@ -126,7 +128,6 @@ def _save(context: Context, stage: Path, timeout_s: float | None) -> m.Manifest:
         if file in missing:
             (stage / file).unlink(missing_ok=True)
     saved_blobs, missing_blobs = blobs.save(context, state, stage)
-    saved_databases, missing_databases = databases.save(context, state, stage)
     missing |= missing_blobs | missing_databases
     return m.Manifest(
         is_complete=not missing,
