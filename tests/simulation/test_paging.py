@@ -4,6 +4,7 @@ import errno
 import functools
 import itertools
 import random
+import re
 
 import msgspec
 import pytest
@@ -564,3 +565,31 @@ async def test_random_faults_from_the_migration_on_lose_no_save(autojump_clock, 
         await chat.check_all_replicas()
         assert len(chat.cluster.up) == 3
         assert sum(map(len, chat.acknowledged.values())) > 5 * len(AGENTS)
+
+
+async def test_a_database_that_is_deleted_under_an_idle_voter_is_noticed(autojump_clock):
+    async with chat_cluster() as (chat, _, victim, _):
+        await trio.sleep(10.0)
+        victim.host.disk.files.pop(database_of(victim))
+        await chat.cluster.until(lambda: victim.notices("store.pages.damaged"), 10.0)
+        await chat.check_all_replicas()
+        assert victim.notices("store.pages.repaired")
+
+
+async def test_the_status_shows_what_a_repair_has_left_and_no_earlier_obstacle(autojump_clock):
+    async with chat_cluster() as (chat, victim, *others):
+        await chat.cluster.power_off(*others)
+        for agent in AGENTS:
+            damage(victim, chat, agent)
+        pager = voter_of(victim).pager
+        await pager.stored.read(pager.stored.of_snapshot, is_bulk=True)
+        await chat.cluster.until(lambda: pager.repair.obstacle, 120.0)
+        found = len(pager.stored.damaged)
+        victim.host.durations_s[PAGE_WRITES] = 1.0
+        await chat.cluster.start(*others)
+        await chat.cluster.until(lambda: len(pager.stored.damaged) < found, 120.0)
+        await trio.sleep(0.5)
+        assert pager.stored.damaged
+        said = await problems(victim)
+        assert "no other voter" not in said
+        assert re.search(r"repairs damaged data of agents from the other voters: \d.* left", said)

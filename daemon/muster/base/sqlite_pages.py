@@ -11,12 +11,14 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import os
 import sqlite3
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final, TypeVar
 
+from muster.base.page_database import SIDE_SUFFIXES
 from muster_protocol.errors import DiskFull, StorageCorrupt, StorageError
 
 T = TypeVar("T")
@@ -51,6 +53,8 @@ _OF_THE_HOST: Final = frozenset(
 )
 """Any other error comes from the file's content. A flipped bit can make it read-only, or rename
 its table."""
+
+_MAY_LACK_PERMISSION: Final = frozenset((sqlite3.SQLITE_READONLY, sqlite3.SQLITE_CANTOPEN))
 
 _MAY_LACK_SPACE: Final = frozenset(
     (sqlite3.SQLITE_IOERR_WRITE, sqlite3.SQLITE_IOERR_SHMSIZE, sqlite3.SQLITE_CANTOPEN)
@@ -180,11 +184,23 @@ class SqlitePages:
         code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_CORRUPT)
         if code == sqlite3.SQLITE_FULL:
             return DiskFull(f"cannot write {self._path}: {error}")
+        if code & 0xFF in _MAY_LACK_PERMISSION and (path := self._forbidden_path()):
+            return StorageError(
+                f"cannot use {path}: no permission to read and write it: check its owner and mode"
+            )
         if code in _MAY_LACK_SPACE:
             self._check_space()
         if code & 0xFF in _OF_THE_HOST:  # the low byte is the primary code
             return StorageError(f"cannot use {self._path}: {error}")
         return StorageCorrupt(f"{self._path}: damaged: {error}")
+
+    def _forbidden_path(self) -> Path | None:
+        """The first of the database's files, or its directory, that this process may not use."""
+        files = [Path(f"{self._path}{suffix}") for suffix in ("", *SIDE_SUFFIXES)]
+        for path in (*files, self._path.parent):
+            if path.exists() and not os.access(path, os.R_OK | os.W_OK, effective_ids=True):
+                return path
+        return None
 
 
 def _chunks(rows: Sequence[T]) -> Iterator[Sequence[T]]:

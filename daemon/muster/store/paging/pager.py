@@ -75,6 +75,7 @@ class Pager:
                 nursery.start_soon(self.applier.run)
                 nursery.start_soon(self.repair.run)
                 nursery.start_soon(self.repair.run_scrubs)
+                nursery.start_soon(self.repair.run_file_checks)
                 while True:
                     await self._clock.sleep(PIN_S / 2)  # transfers and backups end without a word
                     self.server.drop_idle_pins()

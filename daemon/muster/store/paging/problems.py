@@ -10,6 +10,7 @@ from muster.store.disk.page_files import disk_bytes
 from muster.store.paging.policy import LARGE_BYTES
 from muster_protocol.health.sign_rules import DISK_HANG_S
 from muster_protocol.limits import STORE_BYTES_MAX
+from muster_protocol.store.pages import size_of_pages
 from muster_protocol.types import Severity
 from muster_protocol.units import format_size
 
@@ -28,7 +29,7 @@ class PageProblem(NamedTuple):
 
 def page_problems(pager: Pager, name: str, free_bytes: int) -> Iterator[PageProblem]:
     """The present problems of the voter `name`, whose disk has so much free space."""
-    if pager.repair.obstacle:
+    if pager.repair.obstacle and not pager.fetching_bytes:
         text = f"the agents' data on {name} is damaged: {pager.repair.obstacle}"
         fix = (
             "start the other voters, and check the disks; without an intact copy, restore a backup"
@@ -36,6 +37,8 @@ def page_problems(pager: Pager, name: str, free_bytes: int) -> Iterator[PageProb
         yield PageProblem("pages", text, fix)
     elif pager.stored.is_damaged:
         text = f"{name} repairs damaged data of agents from the other voters"
+        if left := pager.fetching_bytes or size_of_pages(pager.stored.damaged):
+            text += f": {format_size(left)} left"
         yield PageProblem("pages", text, f"check the disk of {name}: dmesg", Severity.WARNING)
     elif pager.fetching_bytes >= LARGE_BYTES:
         text = f"{name} catches up: it fetches {format_size(pager.fetching_bytes)} of agents' data"

@@ -22,6 +22,7 @@ import trio
 from muster.base.disk_space import ENOUGH_BYTES
 from muster.base.files import TEMPORARY
 from muster.base.net.peers import CONNECTION_ERRORS
+from muster.base.polling import until_poll
 from muster.store.disk import page_files
 from muster.store.paging.exchange import fetch_pages
 from muster_protocol.effects import Notify
@@ -35,7 +36,10 @@ if TYPE_CHECKING:
     from muster.store.ports import Ports
 
 RETRY_MIN_S: Final = 0.5
-RETRY_MAX_S: Final = 60.0
+RETRY_MAX_S: Final = 15.0
+"""For so long, the status may still name an obstacle that has gone."""
+
+FILE_POLL_INTERVAL_S: Final = 5.0
 
 SCRUB_PAGES: Final = 32
 SCRUB_PAUSE_S: Final = 0.05
@@ -46,7 +50,7 @@ FIRST_SCRUB_S: Final = 3_600.0
 
 
 class Repair:
-    """Start `run` and `run_scrubs`."""
+    """Start `run`, `run_scrubs` and `run_file_checks`."""
 
     def __init__(
         self,
@@ -69,7 +73,7 @@ class Repair:
         self._replace_state = replace_state
         self._scrub_wanted = trio.Event()
         self.obstacle = ""
-        """Why the last attempt has failed."""
+        """Why the last attempt has failed; "" once the repair makes progress again."""
         self.repairs = 0
 
     async def run(self) -> None:
@@ -105,7 +109,8 @@ class Repair:
         except (DiskFull, StorageCorrupt) as error:
             self.obstacle = str(error)
             return False
-        self.obstacle = "no other voter can send it" if wanted & stored.damaged else ""
+        is_stuck = wanted and wanted <= stored.damaged and not stored.is_malformed
+        self.obstacle = "no other voter can send it" if is_stuck else ""
         return not stored.is_damaged
 
     async def _fetch(self, peer: NodeId) -> None:
@@ -113,6 +118,8 @@ class Repair:
         for batch in page_files.batches(sorted(stored.damaged)):
             await fetch_pages(self._ports, self._writer, peer, batch)
             written = [name for name in batch if name not in stored.damaged]
+            if written:
+                self.obstacle = ""
             await stored.read(written, is_bulk=True)
             if stored.damaged.intersection(written):
                 stored.report_malformed()  # a damaged index can lose rows without any error
@@ -129,6 +136,7 @@ class Repair:
         needed = page_files.disk_bytes(stored.table.size) + ENOUGH_BYTES
         if await stored.run(self._files.free_bytes) < needed:
             raise DiskFull(f"a new database needs {needed // 2**20} MiB of free space")
+        self.obstacle = ""
         temporary = stored.name + TEMPORARY
         copy = self._files.database(temporary)
 
@@ -154,6 +162,17 @@ class Repair:
                 await stored.run(discard)
                 raise
             stored.is_malformed = False
+
+    async def run_file_checks(self) -> None:
+        """Notice a deleted database, also if nothing reads or writes it. Runs until cancelled.
+        Errors: StorageError."""
+        stored = self._stored
+        while True:
+            await until_poll(self._clock, FILE_POLL_INTERVAL_S)
+            if stored.of_snapshot:
+                async with stored.writing:  # a rebuild renames the file
+                    if stored.name not in await stored.run(self._files.names):
+                        stored.report_malformed()
 
     # --- scrubbing ----------------------------------------------------------------------------
 

@@ -1,10 +1,13 @@
 """SQLite and the simulator's model keep the same contract."""
 
 import contextlib
+import os
 import random
 import shutil
 import sqlite3
 import stat
+import tempfile
+from pathlib import Path
 
 import pytest
 
@@ -125,3 +128,33 @@ def test_a_flipped_bit_in_sqlites_own_structures_is_harmless_or_counts_as_damage
                 database.delete(database.names())
                 database.shrink(0)
     assert noticed > 50
+
+
+@pytest.fixture
+def files_of_a_user():
+    """Permissions do not bind root, and another user cannot enter `tmp_path`."""
+    import muster.base.sqlite_pages  # noqa: F401 (that user may not read the checkout)
+
+    former = os.geteuid()
+    os.seteuid(former or 65534)
+    try:
+        with (
+            tempfile.TemporaryDirectory() as directory,
+            contextlib.closing(DiskFiles(Path(directory) / "state")) as files,
+        ):
+            yield files
+    finally:
+        os.seteuid(former)
+
+
+@pytest.mark.parametrize(("name", "mode"), [("db", 0o400), ("db", 0), ("db-wal", 0), ("", 0o500)])
+def test_a_lack_of_permission_is_named_and_is_no_damage(files_of_a_user, name, mode):
+    with opened(files_of_a_user) as database:
+        database.write(some_pages(1, 10))
+    path = files_of_a_user.directory / name
+    path.touch()
+    path.chmod(mode)
+    with opened(files_of_a_user) as database, pytest.raises(StorageError) as caught:
+        database.write(some_pages(2, 10))
+    assert not isinstance(caught.value, StorageCorrupt)
+    assert f"{path}: no permission" in str(caught.value)
