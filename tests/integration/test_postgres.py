@@ -74,15 +74,16 @@ def test_a_database_serves_stops_in_order_and_returns_from_a_backup(
     assert "apple" in query("SELECT least('apple', 'Zebra')")
     query("CREATE TABLE orders AS SELECT 'saved' AS name")
     muster("postgres psql db -- shop -c", "CREATE EXTENSION pg_stat_statements")
-    muster(f"exec db -- pg_dump --no-owner --no-acl -f {tmp_path}/shop.sql shop")
+    muster(f"exec db -- pg_dump --format=custom -f {tmp_path}/shop.dump shop")
     muster("postgres add db moved")
-    muster(
-        "postgres psql db -- moved -1 -v ON_ERROR_STOP=1 -c",
-        "CREATE EXTENSION pg_stat_statements; ALTER ROLE moved SUPERUSER; SET ROLE moved",
-        *("-f", f"{tmp_path}/shop.sql", "-c", "ALTER ROLE moved NOSUPERUSER"),
-    )
+    assert "sorts by code point" in muster(f"postgres load db moved {tmp_path}/shop.dump")
+    assert "already exists" in muster(f"postgres load db moved {tmp_path}/shop.dump", code=1)
+    assert muster("postgres psql db -- moved -Atc", "TABLE orders") == "saved\n"
     muster("postgres ctl db -- edit-config --force --pg archive_mode=on --pg archive_command=echo")
+    muster("run --name uploads --data /srv/uploads --once -- true")
     assert "databases/db.tar" in muster(f"backup {tmp_path}/backups")
+    manifest = json.loads(next(tmp_path.glob("backups/*/manifest.json")).read_text())
+    assert manifest["databases"]["db"]["wall"] < manifest["volumes"]["uploads"]["wall"]
     muster("postgres psql db -- shop -c", "DROP TABLE orders")
 
     muster("postgres switchover db")

@@ -28,6 +28,12 @@ def main(arguments: list[str]) -> str:
             copies.write_backup()
         case ["unpack"]:
             copies.unpack_backup(place)
+        case ["load", database]:
+            from muster.postgres.server import loading
+
+            sys.stdout.writelines(
+                f"{each}\n" for each in loading.load(database, sys.stdin.fileno())
+            )
         case _:
             raise UsageError("only muster-worker starts this: see muster postgres --help")
     return ""

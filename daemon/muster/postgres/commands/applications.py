@@ -56,12 +56,17 @@ FIRST_PG_WITH_ICU: Final = 15
 FIRST_PG_WITH_DATLOCALE: Final = 17
 
 
+def check_database_name(name: str) -> None:
+    """Errors: UsageError."""
+    if not re.match(SQL_NAME, name):
+        rule = "use lowercase letters, digits and _, and none of PostgreSQL's own names"
+        raise UsageError(f"{name!r} cannot name a database: {rule}")
+
+
 def _check_options(args: argparse.Namespace, secret: str) -> None:
     if not args.programs and (args.new_password or args.replace or args.secret is not None):
         raise UsageError("--secret, --replace and --new-password have no effect without --for")
-    if not re.match(SQL_NAME, args.database):
-        rule = "use lowercase letters, digits and _, and none of PostgreSQL's own names"
-        raise UsageError(f"{args.database!r} cannot name a database: {rule}")
+    check_database_name(args.database)
     for name in (*args.programs, secret):
         if not re.match(NAME, name):
             raise UsageError(f"{name!r} cannot name a program or a secret")

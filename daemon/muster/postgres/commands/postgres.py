@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 EXAMPLES = """
 muster postgres create db --address 192.0.2.90/24   # three servers under Patroni
 muster postgres add db shop --for web               # web gets the secret database-url
+muster postgres load db shop shop.dump              # all of a dump, or nothing
 muster postgres status
 muster postgres psql db -- shop
 muster postgres ctl db -- edit-config --pg work_mem=16MB --force
@@ -37,6 +38,11 @@ def _arguments(parser: Parser) -> None:
 
     _create_arguments(verb("create", "run PostgreSQL on three hosts, or change its options"))
     _add_arguments(verb("add", "create a database and its user, and give programs the URL"))
+    load = verb("load", "load a dump of pg_dump into a database, in one transaction")
+    load.add_argument("database", metavar="DATABASE", help="one that muster postgres add has made")
+    load.add_argument(
+        "file", metavar="FILE", help="plain, custom or tar, also compressed; -: stdin"
+    )
     status = verbs.add("status", "show the servers; exit with 1 if a database cannot commit")
     status.add_argument("name", metavar="NAME", nargs="?", help="only this one")
     psql = verb("psql", "run psql on the primary, as the superuser")
@@ -97,7 +103,7 @@ def _add_arguments(parser: Parser) -> None:
 
 
 def _run(args: argparse.Namespace, context: Context) -> int:
-    from muster.postgres.commands import applications, creating, operating
+    from muster.postgres.commands import applications, creating, loading, operating
 
     if args.name == "":
         raise UsageError("the name of the database is empty")
@@ -105,6 +111,7 @@ def _run(args: argparse.Namespace, context: Context) -> int:
         "create": creating.create,
         "replace": creating.replace_host,
         "add": applications.add,
+        "load": loading.load,
         "status": operating.status,
         "psql": operating.attach,
         "ctl": operating.attach,
