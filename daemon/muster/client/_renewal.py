@@ -6,10 +6,12 @@ also while it computes. Otherwise it could lose them in the middle of its work w
 
 from __future__ import annotations
 
+import contextlib
 import threading
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from muster.client._extension import Extension
 from muster.client._lease_clock import RENEW_TIMEOUT_S, Holding, now
 from muster.client.errors import Forbidden, NotFound
 from muster.client.portable import block_signals
@@ -17,6 +19,7 @@ from muster_protocol.errors import MusterError
 
 if TYPE_CHECKING:
     from muster.client.blocking_base import BaseClient
+    from muster_protocol.control.store import LeaseResult
 
 RETRY_INTERVAL_S = 0.2
 """The delay before a renewal is retried."""
@@ -29,8 +32,10 @@ class Renewal:
         """`client`: for this thread alone. `on_lost` runs in the thread, if the lease expires
         before `stop`."""
         self.holding = Holding()
+        self.extension = Extension(client._target)
         self._client = client
         self._on_lost = on_lost
+        self._renew_at = self.holding.renew_at
         self._has_ended = threading.Event()
         self.is_lost = False
         """Whether the lease expired before `stop`."""
@@ -51,20 +56,30 @@ class Renewal:
 
     def _run(self) -> None:
         block_signals()
-        with self._client:
+        with self._client, contextlib.closing(self.extension):
             while self.is_held and not self._has_ended.wait(self._delay_s()):
                 self._renew()
+                if self.is_held:
+                    self.extension.prolong(self.holding)
         if not self._has_ended.is_set():
             self.is_lost = True
             self._on_lost()
 
     def _delay_s(self) -> float:
-        return max(RETRY_INTERVAL_S, min(self.holding.renew_at, self.holding.stop_at) - now())
+        if self.extension.unused:
+            return RETRY_INTERVAL_S
+        return max(RETRY_INTERVAL_S, min(self._renew_at, self.holding.stop_at) - now())
 
     def _renew(self) -> None:
         sent_at = now()
         try:
-            self._client.call("leases.renew", lease=self.holding.lease, timeout_s=RENEW_TIMEOUT_S)
+            result = self._client.call(
+                "leases.renew",
+                lease=self.holding.lease,
+                restart_check=self.extension.check,
+                unused_extension=self.extension.unused,
+                timeout_s=RENEW_TIMEOUT_S,
+            )
         except NotFound:
             self.holding.ended()
         except Forbidden as refusal:  # no retry can succeed, but the lease lasts until it expires
@@ -73,4 +88,10 @@ class Renewal:
         except MusterError:
             pass  # retry, until the lease expires
         else:
-            self.holding.renewed(sent_at)
+            self.confirmed(result, sent_at)
+
+    def confirmed(self, result: LeaseResult, sent_at: float) -> None:
+        """A request that was sent at `sent_at` has opened or renewed the lease."""
+        self.holding.renewed(sent_at)
+        self._renew_at = self.holding.renew_at  # an extension does not postpone it
+        self.extension.update(result.extension, sent_at)

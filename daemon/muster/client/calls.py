@@ -119,6 +119,8 @@ ADDED: Final = {
     "waited_s": 6,
     "trace_context": 6,
     "list_receipt": 7,
+    "restart_check": 8,
+    "unused_extension": 8,
 }
 """Parameters that a daemon can do without, each with the first minor version that knows it. An
 older daemon would refuse them."""

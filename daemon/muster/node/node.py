@@ -1,8 +1,9 @@
 """A node's lifecycle: builds its parts, runs them in one nursery, reloads and stops.
 
 A start binds the node's address and then starts the components, in the order of their list
-(`config.schema.AgentsSection`). A stop extends the worker's lease, hands the leadership over,
-notifies the members, answers its clients, and ends the components in reverse order.
+(`config.schema.AgentsSection`). A stop extends the leases of the clients and the worker, hands the
+leadership over, notifies the members, answers its clients, and ends the components in reverse
+order.
 
 Nothing here decides. Components never get the node itself, only its `Ports`. `muster.node.view` has
 the node's view of itself and the cluster. `muster.node.service` has what a node offers to its own
@@ -87,6 +88,8 @@ class Node(NodeView):
         self._machine_id = machine_id
         self._streams_are_plain = streams_are_plain
         self._stop_hooks: list[Callable[[], Awaitable[None]]] = []
+        self.before_restart: Callable[[], Awaitable[None]] | None = None
+        """Awaited first in a stop, unless the node leaves the cluster."""
         self._is_leaving = False
         self._nursery: trio.Nursery | None = None
 
@@ -210,7 +213,9 @@ class Node(NodeView):
 
     async def _shut_down(self, parts: Parts) -> None:
         components = parts.components
-        # This needs a leader and the members' packets, so it comes first.
+        # These need a leader and the members' packets, so they come first.
+        if self.before_restart is not None and not self._is_leaving:
+            await self.before_restart()
         if components.hosting is not None:
             await components.hosting.prepare_stop(is_restart=not self._is_leaving)
         # A leader hands over before it stops, so that the cluster need not wait for an election.

@@ -61,6 +61,7 @@ from muster.scheduler.names.server import NameServer
 from muster.shared.handlers.shared import SharedHandlers
 from muster.signals.handlers.signals import SignalHandlers
 from muster.store.handlers.keys import StoreHandlers, WatchHandlers
+from muster.store.handlers.lease_extensions import LeaseExtensions
 from muster.store.handlers.limit import LimitHandlers
 from muster.store.handlers.raft import RaftHandlers
 from muster.store.handlers.transactions import LockHandlers, TransactionHandlers
@@ -152,7 +153,10 @@ def _control_server(
     nursery.start_soon(blobs.run)
     copies = DiskCopies(blobs, node.world.offload)
     node.ports.blob_surveys = start_durable_blobs(node.ports, copies, nursery)
-    table = handlers(*answering_objects(node, audit, nursery, feed, reload, blobs))
+    extensions = LeaseExtensions(node.ports)
+    nursery.start_soon(extensions.end_earlier)
+    node.before_restart = extensions.prepare_restart
+    table = handlers(*answering_objects(node, audit, nursery, feed, reload, blobs, extensions))
     node.ask_shared = functools.partial(answer_agent, table)
     authenticator = Authenticator(node.ports)
     nursery.start_soon(authenticator.run)
@@ -185,6 +189,7 @@ def answering_objects(
     feed: LogFeed | None = None,
     reload: Reload | None = None,
     blobs: BlobService | None = None,
+    extensions: LeaseExtensions | None = None,
 ) -> tuple[object, ...]:
     """The objects whose functions answer the requests (`control.requests.handler_of`)."""
     programs = ProgramHandlers(node.ports, audit, nursery)
@@ -205,7 +210,7 @@ def answering_objects(
         ExecHandlers(node.ports, audit, nursery),
         FailoverHandlers(node.ports, audit),
         HealthHandlers(node.ports, audit),
-        LockHandlers(node.ports, audit, nursery),
+        LockHandlers(node.ports, audit, nursery, extensions),
         LogHandlers(node.ports, feed),
         NameHandlers(node.ports, audit),
         RouteHandlers(node.ports, audit),

@@ -11,7 +11,7 @@ from muster.store.leadership import Leadership
 from muster_protocol.errors import Refused
 from muster_protocol.scheduler.stored import items
 from muster_protocol.store import commands
-from muster_protocol.store.leases import LEASES, LeaseExpiry
+from muster_protocol.store.leases import LEASES, LeaseExpiry, extended_in
 
 if TYPE_CHECKING:
     from muster.base.world import Clock, Entropy
@@ -43,7 +43,9 @@ class Leasing:
             if leadership is None:
                 await self._voter.wait_applied()  # each term begins with an entry
                 continue
-            stored = {item.key.removeprefix(LEASES) for item in items(leadership.read, LEASES)}
+            entries = list(items(leadership.read, LEASES))
+            self._expiry.extended = extended_in(entries)
+            stored = {entry.key.removeprefix(LEASES) for entry in entries}
             for lease in sorted(stored):
                 self._expiry.heard(lease, self._clock.now())  # a new one counts from now on
             self._expiry.end_expired(sorted(stored), self._clock.now())

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Annotated, Final
+from typing import Annotated, Final, Literal
 
 import msgspec
 
@@ -42,10 +42,30 @@ LockName = Annotated[
 
 
 class LeaseParams(Params, frozen=True, kw_only=True):
-    """`lease`: a random id that the client has generated. `who`: its process, for users."""
+    """`lease`: a random id that the client has generated. `who`: its process, for users.
+
+    `restart_check` asks for an extension if the daemon stops, and says how the client notices the
+    restart's end: by a "marker", or only by a "renewal". `unused_extension`: the id of an
+    extension on which the client will never rely again."""
 
     lease: HexId
     who: str = ""
+    restart_check: Literal["", "marker", "renewal"] = ""
+    unused_extension: str = ""
+
+
+class LeaseExtension(msgspec.Struct, frozen=True, kw_only=True):
+    """The lease outlasts a restart of the daemon. `marker`: the path of a file that holds the `id`
+    until the daemon is back."""
+
+    id: str
+    marker: str
+
+
+class LeaseResult(DoneResult, frozen=True, kw_only=True):
+    """The lease lasts. It has an `extension` if the daemon is about to stop."""
+
+    extension: LeaseExtension | None = None
 
 
 class TakeParams(Params, frozen=True, kw_only=True):
@@ -109,8 +129,8 @@ class LocksResult(Result, frozen=True, kw_only=True):
 
 
 LOCK_METHODS: Final[Mapping[str, Method]] = {
-    "leases.open": Method("idempotent", USE, LeaseParams, DoneResult),
-    "leases.renew": Method("idempotent", USE, LeaseParams, DoneResult),
+    "leases.open": Method("idempotent", USE, LeaseParams, LeaseResult),
+    "leases.renew": Method("idempotent", USE, LeaseParams, LeaseResult),
     "leases.end": Method("idempotent", USE, LeaseParams, DoneResult),
     "locks.take": Method("wait", USE_NAME, TakeParams, LockResult),
     "locks.give": Method("idempotent", USE_NAME, GiveParams, DoneResult),

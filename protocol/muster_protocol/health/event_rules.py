@@ -404,6 +404,7 @@ IGNORED: Final[Mapping[str, str]] = {
     "control.client.unread": "a client's own matter",
     "control.login.refused": "a client's own matter",
     "control.request.refused": "a client's own matter",
+    "leases.marker.failed": "the clients report the locks that they lose",
     "control.socket.lost": "repeated until the socket is bound again, which is reported",
     "discovery.source.failed": "retried: shown by `muster discovery`",
     "events.failed": "events cannot be written then",

@@ -49,10 +49,11 @@ LOCK_BYTES_MAX: Final = ATTACHED_BYTES_MAX - len(LOCKS) - 33
 
 class Lease(msgspec.Struct, frozen=True, omit_defaults=True):
     """A client that is alive. `node`: the host on which it runs. `who`: its process, for operators
-    to read."""
+    to read. `extension`: the id of its extension for a restart of its daemon, if it has one."""
 
     node: str
     who: str = ""
+    extension: str = ""
 
 
 class LockClaim(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -66,6 +67,16 @@ class LockClaim(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 CLAIMS: Final[Decoder[LockClaim]] = Decoder(LockClaim)
+LEASE_RECORDS: Final[Decoder[Lease]] = Decoder(Lease)
+
+
+def extended_in(entries: Iterable[KeyValue]) -> set[str]:
+    """Those of these stored leases that have an extension."""
+    return {
+        entry.key.removeprefix(LEASES)
+        for entry in entries
+        if entry.value and LEASE_RECORDS.decode(entry.value).extension
+    }
 
 
 def claim_key(lock: str, lease: str) -> str:
@@ -171,6 +182,23 @@ class LockQueues:
 #
 # The sessions of workers, which run programs, are such leases (`worker_sessions`), and so are those
 # of clients, who hold locks (`leases`).
+#
+# **A planned restart.** A daemon that stops stores an *extension* in each lease that is renewed
+# meanwhile, so a holder that has died before gets none. The leader then waits `EXTENDED_EXPIRY_S`.
+# The daemon also leaves a *marker* for the lease: a file, which the holder locks. For `RESTART_S`
+# after its last renewal, each moment in which the holder sees that file counts as a renewal.
+#
+# The next daemon removes the markers once it reaches the leader. It ends an extension after
+# `EXPIRY_TIMEOUT_S`, or sooner if nobody has locked its marker. A living holder ends its own, after
+# an ordinary renewal. A client on another host has no marker, and relies on the whole extension.
+#
+# Rejected: taking a missing socket for the marker. Whoever forwards that socket can fail, while the
+# daemon is back.
+
+RESTART_S: Final = 32.0
+"""For a restart of 20 s on a busy host, with the stop before it and an election after it."""
+
+EXTENDED_EXPIRY_S: Final = (RESTART_S + LEASE_S) * EXPIRY_TIMEOUT_S / LEASE_S
 
 ASK_TO_STOP_S: Final = 6.5
 KILL_S: Final = 7.75
@@ -188,6 +216,8 @@ class LeaseExpiry:
         the lease."""
         self.ending: dict[str, None] = {}
         """The leases that it has decided to end."""
+        self.extended: Set[str] = frozenset()
+        """The leases that have an extension in the store."""
 
     def heard(self, lease: str, now: float) -> None:
         """A renewal has come, or the lease was opened."""
@@ -211,8 +241,11 @@ class LeaseExpiry:
         return now - self._answered_at.get(lease, self._since)
 
     def end_expired(self, stored: Iterable[str], now: float) -> None:
-        """End the stored leases that have had no reply for `EXPIRY_TIMEOUT_S`."""
-        self.end(lease for lease in stored if self.unanswered_s(lease, now) >= EXPIRY_TIMEOUT_S)
+        """End the stored leases that have had no reply for too long."""
+        for lease in stored:
+            timeout_s = EXTENDED_EXPIRY_S if lease in self.extended else EXPIRY_TIMEOUT_S
+            if self.unanswered_s(lease, now) >= timeout_s:
+                self.end([lease])
 
     def forget(self, retained: Set[str]) -> None:
         """Forget all leases except `retained`."""

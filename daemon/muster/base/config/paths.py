@@ -62,6 +62,11 @@ def tokens_socket(control_socket: str) -> str:
     return f"{control_socket.removesuffix('.sock')}.tokens/sock"
 
 
+def shutdown_file(control_socket: str) -> str:
+    """The file by which systemd shows a stopping daemon that its host goes down too."""
+    return f"{control_socket.removesuffix('.sock')}.shutdown"
+
+
 def keeper_file(environ: Mapping[str, str], control_socket: str) -> str:
     """The file through which a daemon gives its keeper the keys. Under systemd, its place does not
     depend on the settings, because the keeper reads none."""

@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager, asynccontextmanager
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
-from muster.client._lease_clock import Holding, now, who
+from muster.client._lease_clock import now, who
 from muster.client.errors import LeaseLost, NotFound
 from muster.client.typed.leases import AsyncLease, Lock, deadline
 from muster.client.typed.requests import AsyncRequests
@@ -65,7 +65,8 @@ class AsyncCluster:
         - `timeout_s`: seconds to wait for the lock; None waits forever.
 
         Waiters are served in order. The lock is not reentrant: a nested block waits for itself. If
-        this process dies, the next holder gets the lock after 10 s.
+        this process dies, the next holder gets the lock after 10 s. A planned restart of the daemon
+        does not end the lock.
 
         If this host loses the cluster, an asynchronous block is cancelled before others get the
         lock. Blocking code cannot be interrupted, and learns of it only at the end of the block. So
@@ -97,7 +98,7 @@ class AsyncCluster:
         blocking one gets the error at its end.
         """
         with self._until_lost() as renewal:
-            await self._open_lease(renewal.holding)
+            await self._open_lease(renewal)
             renewal.start()
             try:
                 yield AsyncLease(self, renewal)
@@ -106,18 +107,18 @@ class AsyncCluster:
                 if not renewal.is_lost:
                     await self._tidy("leases.end", lease=renewal.holding.lease)
 
-    async def _open_lease(self, holding: Holding) -> None:
+    async def _open_lease(self, renewal: Renewal) -> None:
         """Open a lease that has time left. Errors: LeaseLost; those of any request."""
+        holding = renewal.holding
+        params = {"lease": holding.lease, "restart_check": renewal.extension.check}
         sent_at = now()
-        await self.call("leases.open", lease=holding.lease, who=who())
-        holding.renewed(sent_at)
+        renewal.confirmed(await self.call("leases.open", who=who(), **params), sent_at)
         if now() >= holding.renew_at:  # the request has waited for the daemon, or for a leader
             sent_at = now()
             try:
-                await self.call("leases.renew", lease=holding.lease)
+                renewal.confirmed(await self.call("leases.renew", **params), sent_at)
             except NotFound as error:
                 raise LeaseLost from error
-            holding.renewed(sent_at)
         if now() >= holding.stop_at:
             raise LeaseLost
 

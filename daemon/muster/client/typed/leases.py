@@ -13,7 +13,7 @@ from muster.client.errors import LeaseLost, NotFound, TimedOut
 from muster.client.typed.store import RETRY_INTERVAL_S, TRANSIENT
 from muster_protocol.control.store import KvTransactedResult, LockResult
 from muster_protocol.store.commands import Condition
-from muster_protocol.store.leases import EXPIRY_TIMEOUT_S, claim_key, is_live
+from muster_protocol.store.leases import EXPIRY_TIMEOUT_S, EXTENDED_EXPIRY_S, claim_key, is_live
 
 if TYPE_CHECKING:
     from muster.client._renewal import Renewal
@@ -102,8 +102,10 @@ class AsyncLease:
             finally:
                 if self._renewal.is_held:
                     # If nobody answers for so long, the lease expires, and the lock with it.
+                    is_extended = self._renewal.extension.is_in_use
+                    limit_s = EXTENDED_EXPIRY_S if is_extended else EXPIRY_TIMEOUT_S
                     await self._client._tidy(
-                        "locks.give", timeout_s=EXPIRY_TIMEOUT_S, lease=self.id, name=name
+                        "locks.give", timeout_s=limit_s, lease=self.id, name=name
                     )
         finally:
             del self._claims[claim]

@@ -11,7 +11,9 @@ from msgspec.structs import replace
 from muster.control.requests import Caller, Handlers
 from muster.store.access import StoreAccess
 from muster.store.handlers.keys import check_retry_params
+from muster.store.handlers.lease_extensions import LeaseExtensions
 from muster.store.handlers.stored_records import (
+    NEW,
     REQUEST_TIMEOUT_S,
     LockWaiters,
     StoredRecords,
@@ -144,26 +146,40 @@ def _changes(operations: Iterable[commands.Put | commands.Delete]) -> dict[str, 
 class LockHandlers(Handlers[StoreAccess]):
     """The control methods of leases and locks on one node."""
 
-    def __init__(self, node: StoreAccess, audit: Audit, nursery: trio.Nursery) -> None:
+    def __init__(
+        self,
+        node: StoreAccess,
+        audit: Audit,
+        nursery: trio.Nursery,
+        extensions: LeaseExtensions | None = None,
+    ) -> None:
+        """`extensions`: those that the node's stop waits for."""
         super().__init__(node, audit)
         self._waiters = LockWaiters(node, nursery)
+        self._extensions = extensions or LeaseExtensions(node)
 
     # --- leases -------------------------------------------------------------------------------
 
-    async def leases_open(self, params: p.LeaseParams, _caller: Caller) -> DoneResult:
+    async def leases_open(self, params: p.LeaseParams, _caller: Caller) -> p.LeaseResult:
         await until_cluster_version(self._node, features.TRANSACTIONS)
-        lease = leases.Lease(node=self._node.name, who=params.who)
-        await self._records().execute(commands.Put(leases.LEASES + params.lease, encode(lease)))
-        return DoneResult(message="the lease is open")
+        value = encode(leases.Lease(node=self._node.name, who=params.who))
+        # A late repetition must not undo an extension.
+        put = commands.Put(leases.LEASES + params.lease, value, expected=NEW)
+        result = await self._records().execute(put)
+        extension = None
+        if isinstance(result, commands.Done) and result.entry is not None:
+            extension = await self._extensions.renewed(params, replace(result.entry, value=value))
+        return p.LeaseResult(message="the lease is open", extension=extension)
 
-    async def leases_renew(self, params: p.LeaseParams, _caller: Caller) -> DoneResult:
-        if isinstance(
-            await self._records().execute(commands.Renew(params.lease)), commands.NotFound
-        ):
+    async def leases_renew(self, params: p.LeaseParams, _caller: Caller) -> p.LeaseResult:
+        result = await self._records().execute(commands.Renew(params.lease))
+        if not isinstance(result, commands.Done) or result.entry is None:
             raise Refused("not-found", LEASE_ENDED)
-        return DoneResult(message="the lease is renewed")
+        extension = await self._extensions.renewed(params, result.entry)
+        return p.LeaseResult(message="the lease is renewed", extension=extension)
 
     async def leases_end(self, params: p.LeaseParams, _caller: Caller) -> DoneResult:
+        self._extensions.forget(params.lease)
         await self._records().execute(commands.EndLease(params.lease))
         return DoneResult(message="the lease has ended")
 

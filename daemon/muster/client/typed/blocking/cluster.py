@@ -8,7 +8,7 @@ from contextlib import AbstractContextManager, contextmanager
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
-from muster.client._lease_clock import Holding, now, who
+from muster.client._lease_clock import now, who
 from muster.client.errors import LeaseLost, NotFound
 from muster.client.typed.blocking.leases import Lease, Lock, deadline
 from muster.client.typed.blocking.requests import Requests
@@ -66,7 +66,8 @@ class Cluster:
         - `timeout_s`: seconds to wait for the lock; None waits forever.
 
         Waiters are served in order. The lock is not reentrant: a nested block waits for itself. If
-        this process dies, the next holder gets the lock after 10 s.
+        this process dies, the next holder gets the lock after 10 s. A planned restart of the daemon
+        does not end the lock.
 
         If this host loses the cluster, an asynchronous block is cancelled before others get the
         lock. Blocking code cannot be interrupted, and learns of it only at the end of the block. So
@@ -98,7 +99,7 @@ class Cluster:
         blocking one gets the error at its end.
         """
         with self._until_lost() as renewal:
-            self._open_lease(renewal.holding)
+            self._open_lease(renewal)
             renewal.start()
             try:
                 yield Lease(self, renewal)
@@ -107,18 +108,18 @@ class Cluster:
                 if not renewal.is_lost:
                     self._tidy("leases.end", lease=renewal.holding.lease)
 
-    def _open_lease(self, holding: Holding) -> None:
+    def _open_lease(self, renewal: Renewal) -> None:
         """Open a lease that has time left. Errors: LeaseLost; those of any request."""
+        holding = renewal.holding
+        params = {"lease": holding.lease, "restart_check": renewal.extension.check}
         sent_at = now()
-        self.call("leases.open", lease=holding.lease, who=who())
-        holding.renewed(sent_at)
+        renewal.confirmed(self.call("leases.open", who=who(), **params), sent_at)
         if now() >= holding.renew_at:  # the request has waited for the daemon, or for a leader
             sent_at = now()
             try:
-                self.call("leases.renew", lease=holding.lease)
+                renewal.confirmed(self.call("leases.renew", **params), sent_at)
             except NotFound as error:
                 raise LeaseLost from error
-            holding.renewed(sent_at)
         if now() >= holding.stop_at:
             raise LeaseLost
 
