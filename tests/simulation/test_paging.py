@@ -19,6 +19,7 @@ from muster.store.disk.superblock import read_superblock
 from muster.store.paging.exchange import PageServer
 from muster.store.replica import SnapshotPolicy
 from muster_protocol.agents.state import SavedState
+from muster_protocol.base.features import PAGES
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.control.states import ClassParams
 from muster_protocol.control.store import BackupParams
@@ -272,11 +273,11 @@ async def test_a_survivor_reads_its_whole_log_and_recovers_the_cluster(autojump_
 async def test_a_request_right_after_an_upgrade_waits_for_the_new_version(
     autojump_clock, monkeypatch
 ):
-    monkeypatch.setattr("muster_protocol.store.versions.NEWEST", NEWEST - 1)
+    monkeypatch.setattr("muster_protocol.store.versions.NEWEST", PAGES.cluster_version - 1)
     async with node_cluster(1) as cluster:
         await cluster.start()
         only = await cluster.founded()
-        await cluster.until(lambda: registry_of(only).version == NEWEST - 1)
+        await cluster.until(lambda: registry_of(only).version == PAGES.cluster_version - 1)
         await cluster.crash(only)
         monkeypatch.setattr("muster_protocol.store.versions.NEWEST", NEWEST)
         await cluster.start(only)

@@ -8,6 +8,7 @@ import trio
 
 from muster.store.paging.policy import PagingPolicy
 from muster.store.replica import SnapshotPolicy
+from muster_protocol.base.features import PAGES
 from muster_protocol.errors import MusterError
 from muster_protocol.programs.records import STATES, entries_of
 from muster_protocol.store import commands as c
@@ -108,7 +109,7 @@ async def chat_cluster(size=3, **options):
         if options.get("cluster__auto_upgrade", True):
             await cluster.until(lambda: registry_of(leader).version == NEWEST)
         else:
-            await chat.do(leader, c.Raise(NEWEST - 1))
+            await chat.do(leader, c.Raise(PAGES.cluster_version - 1))
         await chat.fill(leader)
         await trio.sleep(1.0)
         yield chat, leader, *(sim for sim in cluster.nodes if sim is not leader)
