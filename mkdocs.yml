@@ -121,6 +121,7 @@ nav:
       - Backup ★: docs/operating/backup.md
       - Network partitions: docs/operating/network-partitions.md
       - Recovery: docs/operating/recovery.md
+      - Clones: docs/operating/clones.md
       - Outages: docs/operating/outages.md
       - Fast failover: docs/operating/fast-failover.md
       - Fencing: docs/operating/fencing.md

@@ -100,6 +100,7 @@ def test_programs_outlive_all_daemons_and_hold_a_recovered_cluster_back(
     time.sleep(EXTENDED_TIMEOUT_S + 2.0)  # without those workers, the hold would end in this time
     assert (sleepers(n1), sleepers(n3)) == ([], web)
     until_shown(n1, "ps", "former cluster runs on n2, n3;")
+    assert "a keeper has just heard its worker" in at(n1, "fence", "--confirmed", "n3").stderr
 
     for node in (n2, n3):
         assert recover(node, "--rejoin", new, "--yes")[0] == 0
