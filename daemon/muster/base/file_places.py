@@ -42,6 +42,11 @@ class FilePlace(msgspec.Struct, frozen=True):
             return self.device == earlier.device
         return bool(self.hardware) and self.hardware == earlier.hardware
 
+    def is_copy_of(self, earlier: FilePlace) -> bool:
+        """Whether this is provably another file. Without hardware, a reboot is neither."""
+        is_unknown = self.inode == earlier.inode and not (self.hardware or earlier.hardware)
+        return not self.is_same_as(earlier) and not (is_unknown and self.boot != earlier.boot)
+
 
 def place_of(file: int | Path, root: Path = Path("/")) -> FilePlace:
     """The present place of a file or directory. Errors: OSError."""

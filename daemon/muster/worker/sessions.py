@@ -35,6 +35,9 @@ LOCK_POLL_INTERVAL_S: Final = 0.05
 CLEAN_STOP: Final = "ended in order\n"
 """The last line of the file, if nobody has killed the worker."""
 
+COPIED: Final = "copied\n"
+"""A line of the file while `SessionFile.is_copy` holds."""
+
 
 class SessionFile:
     """The ids of the sessions whose instances may still count as running here."""
@@ -49,6 +52,8 @@ class SessionFile:
         """Whether the last worker has not stopped gracefully."""
         self.may_be_copy = False
         """Whether the file has sessions that may still run on another host."""
+        self.is_copy = False
+        """Whether it was copied from a running worker, and no lease has been granted here since."""
         self.lock = os.open(directory / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         self._place = place_of(self.lock)
 
@@ -62,7 +67,10 @@ class SessionFile:
                 await clock.sleep(LOCK_POLL_INTERVAL_S)
             text = self._path.read_text(errors="replace") if self._path.exists() else ""
             is_open = bool(text) and not text.endswith(CLEAN_STOP)
-            self.may_be_copy = is_open and not self._is_written_here(text)
+            written_at = _place_in(text)
+            self.may_be_copy = is_open and not (written_at and self._place.is_same_as(written_at))
+            has_moved = written_at is not None and self._place.is_copy_of(written_at)
+            self.is_copy = COPIED in text or (is_open and has_moved)
             self.was_killed = is_open and not self.may_be_copy
             if self.may_be_copy:
                 return ()
@@ -71,14 +79,16 @@ class SessionFile:
             return tuple(re.findall(r"^[0-9a-f]{32}$", text, flags=re.MULTILINE))
         raise LocalError(f"another muster-worker uses {self._directory}")
 
-    def write(self, sessions: tuple[str, ...]) -> None:
+    def write(self, sessions: tuple[str, ...], *, has_lease: bool = False) -> None:
         """Store the sessions. Call this before the leader learns of them. Errors: OSError."""
-        if sessions != self._written:
+        is_copy = self.is_copy and not has_lease
+        if (sessions, is_copy) != (self._written, self.is_copy):
             new = self._path.with_suffix(".new")
             with replacing(self._path, temporary=new, sync=False) as file:
                 file.write(msgspec.json.encode(self._place) + b"\n")
-                file.write(("\n".join(sessions) + "\n").encode())
+                file.write(("\n".join(sessions) + "\n" + COPIED * is_copy).encode())
             self._written = sessions
+            self.is_copy = is_copy
 
     def close(self) -> None:
         """Note that this worker stops gracefully. Errors: OSError."""
@@ -86,18 +96,18 @@ class SessionFile:
             with self._path.open("a") as file:
                 file.write(CLEAN_STOP)
 
-    def _is_written_here(self, text: str) -> bool:
-        with contextlib.suppress(msgspec.DecodeError):  # damaged, or of an earlier release
-            earlier = msgspec.json.decode(text.partition("\n")[0], type=FilePlace)
-            return self._place.is_same_as(earlier)
-        return False
-
     def _try_lock(self) -> bool:
         try:
             fcntl.flock(self.lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             return False
         return True
+
+
+def _place_in(text: str) -> FilePlace | None:
+    with contextlib.suppress(msgspec.DecodeError):  # damaged, or of an earlier release
+        return msgspec.json.decode(text.partition("\n")[0], type=FilePlace)
+    return None
 
 
 def runtime_directory(environ: Mapping[str, str], state: Path) -> Path:

@@ -417,13 +417,13 @@ class Worker:
     def _renew(self, effect: SendRenewal) -> None:
         renew = effect.renew
         try:
-            self._sessions.write((*renew.replaces, renew.session))
+            self._sessions.write((*renew.replaces, renew.session), has_lease=not renew.is_new)
         except OSError as error:
             # The next worker would not know this session, and could not report its end to the
             # leader. So the leader must not learn of it.
             self.logger.error("session.unwritten", why=str(error))
             return
-        self.server.send(renew)
+        self.server.send(replace(renew, is_copy=self._sessions.is_copy))
 
     def _set_lease(self, until: float | None) -> None:
         self.lease.set(until)

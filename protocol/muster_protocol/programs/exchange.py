@@ -393,6 +393,8 @@ class WorkerRenewal(msgspec.Struct, frozen=True, array_like=True, tag=1):
     lease: LeaseReport = LeaseReport()
     is_disk_hanging: bool = False
     """The worker's own daemon adds this, about the disk with its journal."""
+    is_copy: bool = False
+    """Its directory was copied from a running worker's, so its volumes may be outdated."""
 
     @property
     def known_version(self) -> int:

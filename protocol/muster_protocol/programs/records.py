@@ -874,7 +874,7 @@ class Fence(Record, frozen=True, kw_only=True):
     """The newest attempt to fence a host."""
 
     session: str
-    """The session that has expired."""
+    """The session that has expired. For an unknown one, see `former_cluster` and `admission`."""
     wall: Wall
     why: str = ""
     """Why it failed; "" if the host is fenced."""

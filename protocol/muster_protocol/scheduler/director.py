@@ -353,7 +353,7 @@ class Director:
         the former cluster get no reply."""
         sessions = stored.sessions
         closing = self.worker_sessions.to_close(stored, now)
-        opening = self.worker_sessions.to_open(sessions, now)
+        opening = self.worker_sessions.to_open(stored, now)
         self.worker_sessions.forget(sessions, now)
         changes = [
             PlannedChange(Delete(SESSIONS + each, sessions[each].revision)) for each in closing

@@ -140,6 +140,11 @@ def lease_problems(
         former = (names.get(node, node[:8]) for node in overview.former_hosts)
         text, fix = former_workers(former, is_held=False)
         yield Problem("former-workers", "", Severity.ERROR, text, fix, wall)
+    for node in overview.copies:
+        name = names.get(node, node[:8])
+        text = f"{name} gets no lease, because it may be a clone with an outdated volume"
+        fix = f"stop the clone; or if its disk is the original: muster fence --confirmed {name}"
+        yield Problem("lease", name, Severity.ERROR, text, fix, wall)
     for lease in overdue_leases(overview):
         name = names.get(lease.node, lease.node[:8])
         if lease.contested_s or not (programs := ", ".join(programs_under(overview, lease))):

@@ -292,6 +292,8 @@ class Overview(msgspec.Struct, frozen=True, array_like=True, tag=5):
     databases: dict[str, Database] = {}
     heard_former_hosts: tuple[NodeId, ...] = ()
     """Those of `former_hosts` whose worker a keeper has just heard."""
+    copies: dict[NodeId, str] = {}
+    """By node without a lease: the `admission` of a copied worker that waits for a volume."""
 
 
 OVERVIEWS: Final[Decoder[Overview]] = Decoder(Overview)

@@ -146,6 +146,11 @@ class Overviews(msgspec.Struct):
             jobs=tuple(job_views(stored, states, notes, outcome.wall)),
             former_hosts=outcome.former_hosts,
             heard_former_hosts=outcome.heard_former_hosts,
+            copies={
+                node: session
+                for node, session in self.survey.sessions.copies().items()
+                if all(entry.record.node != node for entry in stored.sessions.values())
+            },
         )
 
     def _lease(self, session: str, stored: StoredPrograms, now: float) -> LeaseView:

@@ -13,6 +13,9 @@ has confirmed that its host is off.
 clone's. A worker cannot notice that its whole memory was cloned, and one without `features.CLONES`
 notices no clone at all. So `replaces` closes no session that has renewed since.
 
+A clone's volume has the mark of a running program, which outranks all replicas, although they are
+newer. So a copied worker also waits while its node has a volume, unless an operator admits it.
+
 While a session's record has an extension, the timeout is `EXTENDED_TIMEOUT_S`. Only a request with
 a higher number changes that record, and replies show the record, not the request. So the worker
 never counts on an extension that the next leader would not honour.
@@ -115,6 +118,11 @@ class ReportedWorker(msgspec.Struct):
         ]
 
     @property
+    def admission(self) -> str:
+        """The `Fence.session` with which an operator admits it. Its own id would close it."""
+        return f"before {self.renew.session}"
+
+    @property
     def has_left(self) -> bool:
         """Whether it has stopped all instances, and starts no other."""
         renew = self.renew
@@ -128,6 +136,14 @@ def _phase(state: InstanceState | None) -> Phase | None:
 def _timeout_s(record: WorkerSession) -> float:
     """The timeout of a lease that the leader grants."""
     return max(record.terms.timeout_s, EXTENDED_TIMEOUT_S if record.extension.is_wanted else 0.0)
+
+
+def _may_have_outdated_volume(worker: ReportedWorker, records: StoredPrograms) -> bool:
+    fence = records.fences.get(worker.node)
+    if not worker.renew.is_copy or (fence and fence.record.session == worker.admission):
+        return False
+    allocations = (entry.record for entry in records.allocations.values())
+    return any(each.node == worker.node and each.origin for each in allocations)
 
 
 class WorkerSessions:
@@ -145,7 +161,7 @@ class WorkerSessions:
         self.silent: dict[str, None] = {}
         """The open sessions that have had no reply for the ordinary timeout. They get nothing."""
         self._waiting: dict[str, float] = {}
-        """The new sessions that cannot open, because their node has another one, and since when."""
+        """The new sessions that cannot open yet, and since when."""
         self._ended_at: dict[str, float | None] = {}
         """The results of `ran_until` for the sessions that this leader has closed."""
         self._expiry = LeaseExpiry(now=now)
@@ -190,6 +206,11 @@ class WorkerSessions:
         """For how long a new session has waited until the open one of this node is closed."""
         waiting = self._waiting.items()
         return now - min((at for key, at in waiting if self.workers[key].node == node), default=now)
+
+    def copies(self) -> dict[NodeId, str]:
+        """For the node of each copied worker that waits, its `admission`."""
+        waiting = (self.workers[session] for session in self._waiting)
+        return {each.node: each.admission for each in waiting if each.renew.is_copy}
 
     def is_hanging(self, session: str) -> bool:
         """Whether the newest renewal of this session says that its host's disk hangs."""
@@ -316,11 +337,10 @@ class WorkerSessions:
         elif unanswered_s >= _timeout_s(record):
             self._time_out(session, record, _timeout_s(record))
 
-    def to_open(
-        self, stored: Mapping[str, StoredRecord[WorkerSession]], now: float
-    ) -> list[ReportedWorker]:
+    def to_open(self, records: StoredPrograms, now: float) -> list[ReportedWorker]:
         """The workers whose new sessions open with the changes of `to_close`. Of several with one
         node, that is the one that has seen the last session end, or else the newest."""
+        stored = records.sessions
         new = [
             worker
             for session, worker in self.workers.items()
@@ -333,7 +353,7 @@ class WorkerSessions:
         for worker in new:
             session = worker.renew.session
             self._expiry.answered(session, now)  # its timeout begins when it opens
-            if worker.node in taken:
+            if worker.node in taken or _may_have_outdated_volume(worker, records):
                 self._waiting[session] = waiting.get(session, now)
             else:
                 taken.add(worker.node)

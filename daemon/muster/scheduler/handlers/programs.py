@@ -525,16 +525,12 @@ class ProgramHandlers(LeaderHandlers):
 
     async def hosts_confirm(self, params: p.ConfirmParams, caller: Caller) -> DoneResult:
         overview = await self._overview()
+        if (result := await self._confirm_without_lease(params.node, overview, caller)) is not None:
+            return result
         waiting = unfenced(overview)
         # A lease with the first terms ends within seconds, and an older leader would not close it.
         leases = {each.node: each for each in overview.leases if each.terms.number}
         names = self._node.names()
-        for former in overview.former_hosts:
-            if params.node in (former, names.get(former, former[:8])):
-                if former in overview.heard_former_hosts:
-                    raise _still_heard(params.node)
-                await self._confirm(former, self._node.cluster_identity.cluster, caller)
-                return DoneResult(message=f"the former worker of {params.node} counts as ended")
         # A reinstalled host has a second node of the same name, which renews.
         nodes = (*waiting, *sorted(leases, key=lambda each: -leases[each].unanswered_s))
         node = next((each for each in nodes if params.node in (each, names.get(each))), None)
@@ -566,6 +562,23 @@ class ProgramHandlers(LeaderHandlers):
         if not programs:
             return DoneResult(message=f"{params.node} counts as off; it had no programs")
         return DoneResult(message=f"{', '.join(programs)} may start elsewhere")
+
+    async def _confirm_without_lease(
+        self, host: str, overview: Overview, caller: Caller
+    ) -> DoneResult | None:
+        """Confirm a host of the former cluster, or a copied one. None if this host is neither."""
+        names = self._node.names()
+        nodes = (*overview.former_hosts, *overview.copies)
+        node = next((each for each in nodes if host in (each, names.get(each, each[:8]))), None)
+        if node is None:
+            return None
+        if node in overview.heard_former_hosts:
+            raise _still_heard(host)
+        if node in overview.former_hosts:
+            await self._confirm(node, self._node.cluster_identity.cluster, caller)
+            return DoneResult(message=f"the former worker of {host} counts as ended")
+        await self._confirm(node, overview.copies[node], caller)
+        return DoneResult(message=f"{host} gets a lease, with the volumes that it has")
 
     async def _confirm(self, node: str, session: str, caller: Caller) -> None:
         self._audit.command(caller, "fence", {"node": node, "confirmed": True})

@@ -35,11 +35,13 @@ HERE = FilePlace("boot 1", device=8, inode=12, hardware="machine 1")
 )
 def test_a_file_is_told_from_its_copies(changes: dict[str, object], is_same: bool) -> None:
     assert replace(HERE, **changes).is_same_as(HERE) is is_same
+    assert replace(HERE, **changes).is_copy_of(HERE) is not is_same
 
 
 @pytest.mark.parametrize(("before", "after"), [("boot 1", "boot 2"), ("", "")])
 def test_a_machine_that_shows_no_hardware_cannot_prove_a_reboot(before: str, after: str) -> None:
     assert not FilePlace(after, 8, 12, "").is_same_as(FilePlace(before, 8, 12, ""))
+    assert not FilePlace("boot 2", 8, 12, "").is_copy_of(FilePlace(before, 8, 12, ""))
 
 
 def _write(root: Path, files: dict[str, str]) -> None:

@@ -75,6 +75,20 @@ async def test_a_clone_does_not_take_the_session_of_a_running_worker_for_over(
     assert await SessionFile(tmp_path / "clone").take_over(TrioClock()) == (SECOND,)
 
 
+async def test_a_clone_stays_one_until_it_gets_a_lease(tmp_path: Path) -> None:
+    worker = await _copied(tmp_path, is_stopped=False)
+    for has_lease in (False, True):
+        await worker.take_over(TrioClock())
+        assert worker.is_copy
+        worker.write((SECOND,))
+        worker.write((SECOND,), has_lease=has_lease)
+        worker.close()
+        os.close(worker.lock)
+        worker = SessionFile(tmp_path / "clone")
+    await worker.take_over(TrioClock())
+    assert not worker.is_copy
+
+
 async def test_a_graceful_stop_is_proof_on_any_machine(tmp_path: Path) -> None:
     moved = await _copied(tmp_path, is_stopped=True)
     assert await moved.take_over(TrioClock()) == (FIRST,)
