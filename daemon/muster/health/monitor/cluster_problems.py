@@ -205,8 +205,9 @@ def _refused_peers(node: HealthContext) -> list[Problem]:
     harmless while there is a quorum. A host of which this node has never heard may belong to
     another cluster on the same network."""
     discovery = node.discovery()
-    peers = (*node.members(), *(discovery.known.remembered() if discovery is not None else ()))
-    expected = [each.host for each in (*node.joins(), *(peer.address for peer in peers))]
+    known = [*node.joins(), *(member.address for member in node.members())]
+    known += [peer.address for peer in discovery.known.remembered()] if discovery else []
+    expected = [each.host for each in known]
     by_host = {}
     for cause in MISMATCH_CAUSES:  # the last one that a host has says most
         for refusals in (node.channel.refusals, node.streams.refusals):
