@@ -14,6 +14,7 @@ from pathlib import Path
 DOCKER = """\
 #!/bin/sh
 here=${0%/*}
+[ "$*" != "build --help" ] || { echo "$BUILD_HELP"; exit; }
 case $1 in
     build) echo "$@" >>"$here/builds"; [ ! -e "$here/fails" ] || { echo "no such base"; exit 1; } ;;
     image) echo sha256:1 ;;

@@ -147,10 +147,12 @@ def _secret(
     return f"{option},env={variable}"
 
 
-def for_platform(build: Build, architecture: str) -> Build:
-    """With this architecture, unless the service names its platform."""
+def for_platform(build: Build, architecture: str, engine: Engine) -> Build:
+    """With this architecture, unless the service names its platform. Errors: LocalError."""
     if not architecture or build.values_of("--platform"):
         return build
+    if engine.name == "podman" and engine.run("info", "--format={{.Host.Arch}}") == architecture:
+        return build  # the option may let it pull a newer base image
     return replace(build, options=(f"--platform=linux/{architecture}", *build.options))
 
 
@@ -168,8 +170,10 @@ def run_build(build: Build, image: str, engine: Engine, show: Callable[[str], ob
     def run(*options: str) -> list[str]:
         return _run(build, image, engine, [f"--tag={tag}", *options], show)
 
-    if engine.name == "docker":  # without --load, the tag would stay on an earlier build
-        run(*build.options, *(["--load"] if engine.environ.get("BUILDX_BUILDER") else []))
+    if not engine.is_podman():
+        # With another builder than the default, the tag would otherwise stay on an earlier build.
+        can_load = "--load" in engine.run("build", "--help").split()
+        run(*build.options, *(["--load"] if can_load else []))
         return engine.image_id(tag)
     # Podman's own format drops HEALTHCHECK and SHELL, and its caches differ.
     options = [each for each in build.options if not each.startswith("--cache-")]

@@ -134,7 +134,7 @@ def _built(stack: Stack, architecture: str, context: Context) -> dict[str, Local
         if build not in images:
             context.terminal.note(f"building {name} with {engine.name}")
             image_id = run_build(
-                for_platform(build, architecture), name, engine, context.terminal.note
+                for_platform(build, architecture, engine), name, engine, context.terminal.note
             )
             images[build] = LocalImage(name, engine, image_id)
     return {name: images[build] for name, build in stack.builds.items()}

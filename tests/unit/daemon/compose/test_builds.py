@@ -13,6 +13,7 @@ import pytest
 from muster.compose.builds import Build, run_build
 from muster.compose.podman_cache import escapes_cache
 from muster.scheduler.commands.images.engines import Engine
+from testkit.image_archives import fake_docker
 from testkit.registry import busybox_layer
 
 BINDING = (
@@ -48,6 +49,15 @@ def test_a_bind_is_found_however_its_lines_are_broken():
         for at in sorted(rng.sample(range(4, len(text)), 3), reverse=True):
             text = f"{text[:at]}{escape}{rng.choice(('', ' '))}{end}{between}{text[at:]}"
         assert escapes_cache(f"FROM base{end}{text}{end}") == bool(binding), text
+
+
+def test_podman_is_known_under_the_name_docker_too(tmp_path):
+    environ = fake_docker(tmp_path, b"")
+    script = (tmp_path / "docker").read_text()
+    (tmp_path / "docker").write_text(f'{script}[ "$1" != info ] || echo "buildahVersion: 1.28.2"')
+    build = Build(str(tmp_path), ("--file=-", "--pull"), "RUN --mount=target=/src make")
+    run_build(build, "web", Engine("docker", environ), print)
+    assert "--no-cache" in (tmp_path / "builds").read_text().split()
 
 
 class Podman:

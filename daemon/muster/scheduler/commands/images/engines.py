@@ -41,6 +41,10 @@ class Engine(msgspec.Struct, frozen=True):
             raise LocalError(f"{self.name}: {reason or f'exit code {result.returncode}'}")
         return (result.stdout or "").strip()
 
+    def is_podman(self) -> bool:
+        """The package podman-docker installs it as `docker`. Errors: LocalError."""
+        return self.name == "podman" or "buildahVersion" in self.run("info")
+
     def image_id(self, name: str) -> str:
         """Errors: LocalError, also if it has no such image."""
         return self.run("image", "inspect", "--format={{.Id}}", "--", name).removeprefix("sha256:")

@@ -298,7 +298,7 @@ def test_a_release_keeps_its_platform_when_other_hosts_join(project):
 
 
 def test_the_image_of_another_builder_is_loaded(project):
-    project.environ["BUILDX_BUILDER"] = "ci"
+    project.environ["BUILD_HELP"] = "  --load  Shorthand for --output=type=docker"
     project.apply("services: {web: {build: .}}", "--build", "--yes")
     assert "--load" in project.builds()[0].split()
 
