@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import functools
 import os
 from collections import Counter
 from typing import Any
@@ -39,11 +40,13 @@ def prepared(args: argparse.Namespace, context: Context) -> tuple[dict[str, Any]
     if not os.path.isfile(args.file):
         raise UsageError(f"{args.file}: a compose file cannot come from a pipe: save it first")
     report = Report()
+    listed = functools.cache(lambda: call_with_retry(context, context.client.programs.list))
+
+    def stored() -> Program | None:
+        return next((row.program for row in listed().programs if row.name == project.name), None)
+
     try:
         project = load([args.file, *args.overrides], args.env_file, context.environ, report)
-        listed = call_with_retry(context, context.client.programs.list)
-        program = next((row.program for row in listed.programs if row.name == project.name), None)
-        deployed = program.task if program is not None else Task()
         project = replace(project, keeps_secrets=args.keep_secrets)
         stack = stack_of(
             project,
@@ -53,19 +56,21 @@ def prepared(args: argparse.Namespace, context: Context) -> tuple[dict[str, Any]
             data=None,
             profiles=args.profile,
             builds=True,
-            deployed=_deployed_folders(context, project.name, program),
+            deployed=lambda: _deployed_folders(context, project.name, stored()),
         )
     except TooLarge as error:
         raise UsageError(f"{args.file}: {error}") from error
     if args.build and not stack.builds:
         raise UsageError(f"--build has no effect: no service of {args.file} has a `build` to push")
+    program = stored()
+    deployed = program.task if program is not None else Task()
     _check_mounts(stack, deployed, report)
     if not args.build:
         _keep_images(stack, deployed, context, report)
     report.end_if_refused()
     for note in report.decisions if deployed.members else (*report.notes, *ALWAYS):
         context.terminal.note(note)
-    architecture = _architecture(stack.program, listed.hosts, deployed)
+    architecture = _architecture(stack.program, listed().hosts, deployed)
     built = _built(stack, architecture, context) if args.build else {}
     return {stack.name: stack.table}, PreparedProject(built, project.variables, basis_of(program))
 

@@ -42,6 +42,10 @@ class Report:
         except UsageError as error:
             self.refuse(where, str(error))
 
+    @property
+    def is_refused(self) -> bool:
+        return bool(self._refusals)
+
     def end_if_refused(self) -> None:
         """Errors: UsageError with a line for each refusal."""
         if self._refusals:

@@ -6,7 +6,7 @@ import json
 import posixpath
 import re
 import shlex
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -67,10 +67,11 @@ def stack_of(
     data: str | None,
     profiles: Sequence[str],
     builds: bool = False,
-    deployed: Deployed | None = None,
+    deployed: Callable[[], Deployed] = Deployed,
 ) -> Stack:
     """`data` overrides that of `x-muster`. `builds`: the command can build and push images.
-    Errors: UsageError with all refusals; TooLarge."""
+    `deployed` asks the cluster, which a wrong file does not need. Errors: UsageError with all
+    refusals; TooLarge."""
     if not project.name:
         raise UsageError("the project has no name with a-z or 0-9: set `name` in the file")
     options: dict[str, Any] = {}
@@ -90,7 +91,7 @@ def stack_of(
     services = in_start_order(services, report)
     _name_ports(services)
     secret_bytes = sum(place_secrets(service, project, report) for service in services)
-    storage = Storage(project, data, report, deployed or Deployed())
+    storage = Storage(project, data, report, Deployed() if report.is_refused else deployed())
     storage.place(services, file_bytes_max=_free_bytes(services, data) - secret_bytes)
     for service in services:
         with report.at(f"{service.name}: {EXTENSION}"):

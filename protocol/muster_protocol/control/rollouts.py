@@ -7,8 +7,7 @@ from typing import Final
 
 from muster_protocol.control.bases import DEPLOY_NAME, VIEW_NAME, DoneResult, Method, Params, Result
 from muster_protocol.control.programs import ProgramParams
-from muster_protocol.programs.plans import PlanBasis
-from muster_protocol.programs.records import Program
+from muster_protocol.programs.records import PlanBasis, Program
 from muster_protocol.types import UInt
 
 

@@ -7,20 +7,8 @@ replaces. The record's revision would not do: the leader also writes it, to pin 
 
 from __future__ import annotations
 
-import msgspec
-
 from muster_protocol.errors import Refused
-from muster_protocol.programs.records import Program
-from muster_protocol.types import UInt
-
-
-class PlanBasis(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """These fields of a `Program`. The defaults mean that there is none. `version` tells a removed
-    program from a later one with the same name."""
-
-    number: UInt = 0
-    version: UInt = 0
-    is_wanted: bool = False
+from muster_protocol.programs.records import PlanBasis, Program
 
 
 def basis_of(program: Program | None) -> PlanBasis:

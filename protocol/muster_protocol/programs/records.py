@@ -686,6 +686,15 @@ class Program(Record, frozen=True, kw_only=True):
         return any(parts)
 
 
+class PlanBasis(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The `Program` on which a change is based (`plans`). The defaults mean that there is none.
+    `version` tells a removed program from a later one with the same name."""
+
+    number: UInt = 0
+    version: UInt = 0
+    is_wanted: bool = False
+
+
 class InstanceEnd(Record, frozen=True, kw_only=True):
     """How the last finished run of an instance ended."""
 

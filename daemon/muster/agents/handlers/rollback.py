@@ -17,7 +17,7 @@ from muster.store.handlers.stored_records import StoredRecords
 from muster_protocol.agents.state import SAVED_STATES
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.errors import Refused
-from muster_protocol.programs.plans import PlanBasis, check_basis
+from muster_protocol.programs.plans import check_basis
 from muster_protocol.programs.records import (
     ALLOCATIONS,
     DECODERS,
@@ -25,6 +25,7 @@ from muster_protocol.programs.records import (
     STATES,
     UNDO,
     WITHDRAWN,
+    PlanBasis,
     Program,
     allocation_key,
     record_bytes,

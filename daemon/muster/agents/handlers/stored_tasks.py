@@ -13,8 +13,7 @@ from muster.store.handlers.stored_records import StoredRecords
 from muster_protocol.base import features
 from muster_protocol.effects import Notify
 from muster_protocol.errors import MusterError, OutcomeUnknown, Refused
-from muster_protocol.programs.plans import PlanBasis
-from muster_protocol.programs.records import PROGRAMS, Program
+from muster_protocol.programs.records import PROGRAMS, PlanBasis, Program
 from muster_protocol.store.deletions import TASKS
 from muster_protocol.types import Severity
 

@@ -26,7 +26,7 @@ from muster_protocol.programs import records as r
 from muster_protocol.programs.agent_names import called_name
 from muster_protocol.programs.last_lines import LAST_LINES
 from muster_protocol.programs.member_jobs import RUNS
-from muster_protocol.programs.plans import PlanBasis, check_basis
+from muster_protocol.programs.plans import check_basis
 from muster_protocol.store.commands import Delete, Deleted, KeyValue, Purge, Put, Transaction
 from muster_protocol.store.deletions import TASKS
 
@@ -55,7 +55,7 @@ STORED_TASKS: Final[Decoder[StoredTask]] = Decoder(StoredTask)
 
 
 async def begin_removal(
-    store: AgentStore, name: str, code: tuple[str, ...] = (), expected: PlanBasis | None = None
+    store: AgentStore, name: str, code: tuple[str, ...] = (), expected: r.PlanBasis | None = None
 ) -> bool:
     """Delete a program's record. Returns whether there was one, or a removal under way. Without
     either, the task still deletes what an earlier release has left behind. Errors: Refused if the
@@ -80,7 +80,7 @@ async def begin_restart(
     store: AgentStore,
     name: str,
     earlier: r.Program | None = None,
-    expected: PlanBasis | None = None,
+    expected: r.PlanBasis | None = None,
 ) -> None:
     """Stop a program, to start it again with this `earlier` version and its states. Without one,
     it starts without any states. Errors: Refused if somebody else changes it."""

@@ -15,8 +15,7 @@ from muster.control.cli.parser import Misused
 from muster.scheduler.commands import program_views as views
 from muster.scheduler.commands.declaring import declared, from_table, warn_of_zone
 from muster_protocol.errors import MusterError, UsageError
-from muster_protocol.programs.plans import PlanBasis, basis_of
-from muster_protocol.programs.records import PROGRAMS_MAX
+from muster_protocol.programs.records import PROGRAMS_MAX, PlanBasis
 
 if TYPE_CHECKING:
     import argparse
@@ -110,6 +109,7 @@ def apply_tables(
     from muster.scheduler.commands.emptied_folders import check_folders
     from muster.scheduler.commands.uploads import send_again
     from muster.scheduler.commands.waiting import call_with_retry
+    from muster_protocol.programs.plans import basis_of
 
     wanted = _declared(args.file, tables, context, project, keeps_secrets=args.keep_secrets)
     if args.keep_secrets and not any("kept_secrets" in fields for fields in wanted.values()):
@@ -139,11 +139,13 @@ def apply_tables(
         and not context.is_confirmed("Make these changes?")
     ):
         return Exit.FAILED
+    removed = {name: basis_of(running[name]) for name in plan.removed}
+    if len(changes) + len(removed) > 1 and not args.yes:
+        _check_plan(context, [wanted[name] for name in changes], removed)
     for name, fields in wanted.items():
         if "blobs" in fields and name not in changes:
             send_again(context, name, fields["blobs"])
     numbers = {step.name: step.number for step in plan.programs}
-    removed = {name: basis_of(running[name]) for name in plan.removed}
     numbers |= _change(context, [wanted[name] for name in changes], removed)
     listed = call_with_retry(context, context.client.programs.list).programs
     down = [row.name for row in listed if _is_down(row, numbers.get(row.name, 0))]
@@ -211,8 +213,6 @@ def _change(
     removed = sorted(bases, key=lambda name: name not in queues)  # a pool takes its queue along
     missing = [fields["name"] for fields in wanted] + removed
     try:
-        if len(missing) > 1:
-            _check_plan(context, wanted, bases)
         for fields in wanted:
             numbers[missing[0]] = retries.put(context, replace=True, **fields).number
             del missing[0]
@@ -233,6 +233,7 @@ def _check_plan(
     question from being carried out in part. Errors: Conflict."""
     from muster.scheduler.commands import retries
     from muster.scheduler.commands.waiting import call_with_retry
+    from muster_protocol.programs.plans import basis_of
 
     listed = call_with_retry(context, context.client.programs.list).programs
     present = {row.name: row.program for row in listed}

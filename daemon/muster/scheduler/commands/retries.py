@@ -13,7 +13,8 @@ from muster.client.errors import Conflict, NotFound
 from muster.control.cli.failover import repeated
 from muster_protocol.base import features
 from muster_protocol.errors import Refused
-from muster_protocol.programs.plans import PlanBasis, check_basis
+from muster_protocol.programs.plans import check_basis
+from muster_protocol.programs.records import PlanBasis
 
 if TYPE_CHECKING:
     from muster.control.cli.context import Context
