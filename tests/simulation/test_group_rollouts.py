@@ -143,6 +143,7 @@ def test_instances_leave_excluded_hosts_one_after_the_other(monkeypatch):
     for _ in range(600):
         cluster.run(0.05)
         assert cluster.serving()
+        assert len(cluster.hosts.leader.director.outcome.leaving) <= 1
     assert sorted(cluster.running()) == ["h2", "h3"]
 
 
