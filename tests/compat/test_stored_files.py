@@ -1,17 +1,22 @@
-"""This version goes on with the files that a release keeps outside the store: blobs, btrfs images
-and certificates. They are too large for `states/`, or expire, so the release writes them here."""
+"""This version goes on with the files that a release keeps outside the store: blobs, btrfs images,
+certificates, and pages in SQLite. They are too large for `states/`, or expire, so the release
+writes them here."""
 
+import contextlib
+import os
 import random
 import shutil
+import sqlite3
 
 import pytest
 
 from compat.conftest import release
 from muster.entry_points import WORKER
-from muster.node.commands.local_cluster import launch, wait_for
-from testkit.daemons import IN_TIME_S
+from muster.node.commands.local_cluster import ask, launch, wait_for
+from testkit import contract_agents
+from testkit.daemons import IN_TIME_S, muster
 from testkit.engines import needs_btrfs
-from testkit.releases import environment, since
+from testkit.releases import ROOT, environment, since
 from testkit.routed_sites import Sites
 
 pytestmark = [
@@ -22,6 +27,7 @@ pytestmark = [
     ),
 ]
 
+STUBS = ROOT / "tests/integration/stubs"
 APPEND = 'cat "$MUSTER_ARTIFACT_WEIGHTS" >>"$MUSTER_DATA/seen"; exec sleep 600'
 
 
@@ -73,3 +79,34 @@ def test_blobs_images_and_certificates_go_on(version, make_cluster, tmp_path_fac
     await_starts(2)
     assert sites.serial("shop.test") == serial
     assert sites.request("shop.test")["node"] == node.name
+
+
+def await_worker(node):
+    wait_for(lambda: (found := ask(node, "programs.list")) and found.hosts, IN_TIME_S, "no host")
+
+
+@pytest.mark.parametrize("version", since("0.6.0"))
+def test_agents_data_in_sqlite_goes_on(version, make_cluster, tmp_path_factory, tmp_path):
+    (node,) = make_cluster(1).nodes
+    packages = environment(release(version, tmp_path_factory))["PYTHONPATH"]
+    stub = {"MUSTER_STUB": "small_pages", "MUSTER_PICKLE_HITS": str(tmp_path / "hits")}
+    node.start({"PYTHONPATH": os.pathsep.join([packages, str(STUBS)]), **stub})
+    node.worker = launch(WORKER, node.config_path, environ={"PYTHONPATH": packages})
+    (tmp_path / "code").mkdir()
+    file = shutil.copy(contract_agents.__file__, tmp_path / "code")
+    await_worker(node)
+    muster(node, "run", file, "--name", "talk", "--module", "contract_agents:Single")
+    with node.client(IN_TIME_S) as client:
+        for first in range(0, 20_000, 50):
+            client.agent("talk").call("fill", first=first, count=50)
+    node.worker.terminate()
+    node.worker.wait(IN_TIME_S)
+    node.stop()
+    (database,) = node.directory.glob("state/agents-*.db")
+    with contextlib.closing(sqlite3.connect(database)) as pages:
+        assert pages.execute("SELECT count(*) FROM pages").fetchone()[0] > 0
+
+    node.start_host()
+    await_worker(node)
+    with node.client(IN_TIME_S) as client:
+        assert client.agent("talk").call("keys") == [f"{number:06}" for number in range(20_000)]
