@@ -525,8 +525,15 @@ class ProgramHandlers(LeaderHandlers):
 
     async def hosts_confirm(self, params: p.ConfirmParams, caller: Caller) -> DoneResult:
         overview = await self._overview()
-        if (result := await self._confirm_without_lease(params.node, overview, caller)) is not None:
-            return result
+        found = self._without_lease(params.node, overview) or self._with_lease(params, overview)
+        node, session, message = found
+        self._audit.command(caller, "fence", {"node": node, "confirmed": True})
+        fence = Fence(session=session, wall=self._clock.wall())
+        await StoredRecords(self._node).write(FENCES + node, record_bytes(fence))
+        return DoneResult(message=message)
+
+    def _with_lease(self, params: p.ConfirmParams, overview: Overview) -> tuple[NodeId, str, str]:
+        """The node to confirm, the session for its `Fence`, and the message. Errors: Refused."""
         waiting = unfenced(overview)
         # A lease with the first terms ends within seconds, and an older leader would not close it.
         leases = {each.node: each for each in overview.leases if each.terms.number}
@@ -558,15 +565,12 @@ class ProgramHandlers(LeaderHandlers):
         else:
             session = lease.session
             programs = programs_under(overview, lease)
-        await self._confirm(node, session, caller)
         if not programs:
-            return DoneResult(message=f"{params.node} counts as off; it had no programs")
-        return DoneResult(message=f"{', '.join(programs)} may start elsewhere")
+            return node, session, f"{params.node} counts as off; it had no programs"
+        return node, session, f"{', '.join(programs)} may start elsewhere"
 
-    async def _confirm_without_lease(
-        self, host: str, overview: Overview, caller: Caller
-    ) -> DoneResult | None:
-        """Confirm a host of the former cluster, or a copied one. None if this host is neither."""
+    def _without_lease(self, host: str, overview: Overview) -> tuple[NodeId, str, str] | None:
+        """The same for a host of the former cluster, or a copied one. None if it is neither."""
         names = self._node.names()
         nodes = (*overview.former_hosts, *overview.copies)
         node = next((each for each in nodes if host in (each, names.get(each, each[:8]))), None)
@@ -575,15 +579,9 @@ class ProgramHandlers(LeaderHandlers):
         if node in overview.heard_former_hosts:
             raise _still_heard(host)
         if node in overview.former_hosts:
-            await self._confirm(node, self._node.cluster_identity.cluster, caller)
-            return DoneResult(message=f"the former worker of {host} counts as ended")
-        await self._confirm(node, overview.copies[node], caller)
-        return DoneResult(message=f"{host} gets a lease, with the volumes that it has")
-
-    async def _confirm(self, node: str, session: str, caller: Caller) -> None:
-        self._audit.command(caller, "fence", {"node": node, "confirmed": True})
-        fence = Fence(session=session, wall=self._clock.wall())
-        await StoredRecords(self._node).write(FENCES + node, record_bytes(fence))
+            cluster = self._node.cluster_identity.cluster
+            return node, cluster, f"the former worker of {host} counts as ended"
+        return node, overview.copies[node], f"{host} gets a lease, with the volumes that it has"
 
 
 def _still_heard(host: str) -> Refused:
