@@ -56,6 +56,8 @@ class ReturningHosts:
         self.newest_lease = 0
         """Of the sessions that renew with this leader: the revisions at which these were opened."""
         self._opening: set[str] = set()
+        self._clones: set[str] = set()
+        """The nodes for which a clone answers. It does not have the newest data."""
         self._watched: dict[NodeId, None] = {}
         """The hosts that have the newest data of a volume, and no worker that renews."""
         self._awaited_since: dict[str, float] = {}
@@ -81,6 +83,7 @@ class ReturningHosts:
             for session, worker in sessions.workers.items()
             if worker.renew.is_new and sessions.may_answer(session) and worker.node not in present
         }
+        self._clones = {worker.node for worker in sessions.workers.values() if worker.renew.is_copy}
         self._watched = {}
         awaited_since: dict[str, float] = {}
         for allocation in _of_volumes(stored):
@@ -97,7 +100,7 @@ class ReturningHosts:
 
     def _shows_sign(self, node: str) -> bool:
         has_replied = self._now < self._replied_at.get(node, -math.inf) + REPLY_LASTS_S
-        return has_replied or node in self._opening
+        return (has_replied or node in self._opening) and node not in self._clones
 
     # --- the facts for a decision -------------------------------------------------------------
 
