@@ -204,6 +204,8 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
         "holder cannot renew": [leases.ASK_TO_STOP_S, leases.KILL_S],
         "`muster lock` is stopped": [leases.LEASE_S],
         "release of an unresponsive holder's lock": [leases.EXPIRY_TIMEOUT_S],
+        "planned restart of the holder's daemon": [leases.RESTART_S + leases.ASK_TO_STOP_S],
+        "release if the daemon stays away after a planned stop": [leases.EXTENDED_EXPIRY_S],
         "background processes after the command ends": [
             daemon("store.commands.leased:STRAGGLERS_S")],
         "holders of a semaphore": [option("store.commands.locks:LOCK", "places"),
@@ -251,6 +253,8 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
         "declarations in the history": [protocol("programs.history:DECLARATIONS_MAX")],
         "unit that was stopped by hand": [daemon("worker.systemd.units:RESTART_GRACE_S")],
         "group member that restarts alone": [protocol("scheduler.instances:FAILURES_MAX")],
+        "a change waits for a running migration": [
+            protocol("programs.members:MIGRATION_WAIT_S_MAX")],
         "an instance on trial waits for a host that its options allow": [
             protocol("scheduler.trials:MISPLACED_TIMEOUT_S")],
         "a program that is down waits for a second copy of its snapshot": [
