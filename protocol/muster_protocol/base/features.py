@@ -104,7 +104,7 @@ STABLE_HOSTNAMES = Feature("a container keeps its hostname", 8, 8)
 REMOVED_FOLDERS = Feature("a removed Compose project finds its folders again", 8)
 KEPT_NAMES = Feature("a new program whose DNS name collides with that of another", 8)
 JOB_SUCCESSES = Feature("the last success of a job is remembered after a failed run", 8)
-AWAITED_MIGRATIONS = Feature("waiting for a migration that the next version drops", worker_version=8)
+AWAITED_MIGRATIONS = Feature("the wait for a migration that a release drops", worker_version=8)
 
 STOP_REQUESTS = Feature("asking the leader whether a node may stop", peer_version=1)
 CANCELLED_CALLS = Feature("`CancelCall`", peer_version=3)
