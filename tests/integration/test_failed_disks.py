@@ -1,4 +1,4 @@
-"""A program leaves a real ext4 that has failed. A ledger outside of its volume is the judge."""
+"""A program leaves a real disk that has failed. A ledger outside of its volume is the judge."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from integration.test_program_data import Counting
 from muster.node.commands.local_cluster import wait_for
 from testkit.daemons import IN_TIME_S, muster
 from testkit.disks import Disk
+from testkit.engines import needs_btrfs
 from testkit.privileges import needs_mounts
 
 pytestmark = [pytest.mark.integration, needs_mounts]
@@ -49,3 +50,13 @@ def test_a_program_leaves_a_failed_disk(is_readable, make_cluster, tmp_path):
             assert (first, move.lost_until) == (saved + 1, 0.0)
         else:
             assert 0 < move.lost_since < move.lost_until
+
+
+@needs_btrfs
+def test_a_program_leaves_an_image_that_has_become_read_only(make_cluster):
+    app = Counting(make_cluster(), "--data-engine", "btrfs", "--data-size", "512M")
+    home = app.host()
+    muster(home, "data", "sync", "app")
+    remount = ["mount", "-o", "remount,ro", home.data_below / "srv/app"]
+    wait_for(lambda: not subprocess.call(remount), IN_TIME_S, "a file stays open for writing")
+    app.host(other_than=home.name)

@@ -30,10 +30,10 @@ separates the two writes, but SIGKILL may: the volume is then one number ahead o
 class Counting:
     """The program `app`, which counts."""
 
-    def __init__(self, cluster: LocalCluster) -> None:
+    def __init__(self, cluster: LocalCluster, *options: str) -> None:
         self.cluster = cluster
         self.ledger = cluster.directory / "ledger"
-        data = ("--data", "/srv/app", "--data-every", "2s", "--data-copies", "2")
+        data = ("--data", "/srv/app", "--data-every", "2s", "--data-copies", "2", *options)
         ledger = ("--env", f"LEDGER={self.ledger}")
         first = with_workers(cluster)
         muster(first, "run", "--name", "app", *data, *ledger, "--", "sh", "-c", COUNT)

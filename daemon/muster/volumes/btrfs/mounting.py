@@ -12,6 +12,8 @@ import os
 from pathlib import Path
 from typing import Final
 
+import xxhash
+
 from muster.base import libc
 from muster.base.mounts import VOLUME_IMAGES, mounts
 from muster.volumes.btrfs.subvolumes import opened
@@ -20,6 +22,17 @@ from muster.volumes.btrfs.tools import exit_code
 _MS_BIND: Final = 4096
 _MNT_DETACH: Final = 2
 _UMOUNT_NOFOLLOW: Final = 8
+
+
+def name_of(directory: str) -> str:
+    """A file name that stands for this path on all hosts."""
+    path = Path(directory)
+    return f"{path.name[:50]}-{xxhash.xxh3_64_hexdigest(os.fsencode(path))}"
+
+
+def top_of(directory: str, below: str) -> Path:
+    """Where the image of the volume with this first directory is mounted. `below`: `data_below`."""
+    return Path(below + VOLUME_IMAGES, name_of(directory))
 
 
 def device_at(path: Path) -> str:

@@ -23,10 +23,9 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
-import xxhash
 from msgspec.structs import replace
 
-from muster.base.mounts import VOLUME_IMAGES, mounts
+from muster.base.mounts import mounts
 from muster.base.process_tree import Source
 from muster.volumes.btrfs import catalog_file, mounting, subvolumes
 from muster.volumes.btrfs.catalog import PIN_EXPIRY_S, Catalog, Occasion, Snapshot, Stamp
@@ -55,11 +54,11 @@ class Store:
         self.metadata = metadata
         self.rules = begin.rules
         """The newest rules that this process knows."""
-        names = [_name_of(str(each).removeprefix(begin.below)) for each in metadata.directories]
-        self._names = ["data", *names[1:]]
+        first, *more = (str(each).removeprefix(begin.below) for each in metadata.directories)
+        self._names = ["data", *map(mounting.name_of, more)]
         self.folder = Path(f"/proc/{os.getpid()}/fd/{metadata.path.name}")
         """The metadata folder, by a path that child processes can use."""
-        self.top = Path(begin.below + VOLUME_IMAGES, names[0])
+        self.top = mounting.top_of(first, begin.below)
         self.image = Image(self.folder, self.top)
         self.live = self.top / "live"
         self.stage = self.top / "stage"
@@ -367,11 +366,6 @@ def _delete_unless_sent(path: Path) -> None:
     """The kernel refuses while somebody runs `btrfs send` on it. `expire` then tries again."""
     with contextlib.suppress(PermissionError):
         subvolumes.delete(path)
-
-
-def _name_of(directory: str) -> str:
-    """A file name that stands for this path on all hosts."""
-    return f"{Path(directory).name[:50]}-{xxhash.xxh3_64_hexdigest(os.fsencode(directory))}"
 
 
 def new_id() -> str:

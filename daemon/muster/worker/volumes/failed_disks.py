@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import collections
 import errno
+import functools
 import os
 from collections.abc import Sequence
 from pathlib import Path
@@ -41,11 +42,12 @@ class FailedDisks:
         """`HostData.disk_error`, by the newest probe."""
         return self._errors.get(name, "")
 
-    async def probe(self, name: str, directories: Sequence[str]) -> None:
-        """Try a write beside each directory of a volume."""
+    async def probe(self, name: str, directories: Sequence[str], image: Path) -> None:
+        """Try a write beside each directory of a volume, and in its image if that is mounted."""
+        write = functools.partial(_why_unwritable, directories, image)
         with self._clock.move_on_after(PROBE_TIMEOUT_S):
             self._errors[name] = await trio.to_thread.run_sync(
-                _why_unwritable, directories, abandon_on_cancel=True, limiter=self._threads[name]
+                write, abandon_on_cancel=True, limiter=self._threads[name]
             )
         if not self.error(name):
             self._unreadable.discard(name)
@@ -61,10 +63,11 @@ class FailedDisks:
         return replace(data, disk_error=error, is_unreadable=data.name in self._unreadable)
 
 
-def _why_unwritable(directories: Sequence[str]) -> str:
-    for directory in directories:
+def _why_unwritable(directories: Sequence[str], image: Path) -> str:
+    folders = [folder_of(Path(directory)) for directory in directories]
+    for folder in [*folders, image] if os.path.ismount(image) else folders:
         try:
-            _touch_nearest(folder_of(Path(directory)))
+            _touch_nearest(folder)
         except OSError as error:
             if error.errno in FAILURES:  # the inspection reports all other errors
                 return os.strerror(error.errno)

@@ -132,6 +132,9 @@ class Replicator:
         self._order = order
         self._changed = trio.Event()
         self._has_ended = False
+        self._ended_wall = math.inf
+        self.connections = 0
+        """How often another host has taken a connection."""
         self._data = data
         self._directory = ""
         self._begin = Begin()
@@ -171,6 +174,7 @@ class Replicator:
     def end(self) -> None:
         """The instance has ended: send the final snapshots."""
         self._has_ended = True
+        self._ended_wall = self._clock.wall()
         self._tending.cancel()
         for timeout in self._reply_timeouts.values():
             timeout.deadline = trio.current_time() + PROGRESS_TIMEOUT_S
@@ -259,6 +263,7 @@ class Replicator:
         if connection is None:
             self._apply_report(node, Report(why_not=stream.why_not))
             return self._has_ended
+        self.connections += 1
         begin = replace(self._begin, lost=self._order.lost, key=stream.key)
         try:
             async with started("send", self._directory, begin, connection) as process:
@@ -382,7 +387,7 @@ class Replicator:
         self._repairs[node] = report.repairs
         self._data = replace(
             data,
-            wall=data.wall if self._begin.hands_over else self._clock.wall(),
+            wall=data.wall if self._begin.hands_over else min(self._clock.wall(), self._ended_wall),
             size_bytes=report.size_bytes or data.size_bytes,
             pause_s=report.pause_s or data.pause_s,
             is_over_limit=report.is_over_limit or data.is_over_limit,

@@ -27,7 +27,7 @@ from muster.base.process_tree import Source
 from muster.base.world import Clock
 from muster.runtime.lines import Frames
 from muster.volumes.btrfs.image import why_no_image
-from muster.volumes.btrfs.mounting import release_all
+from muster.volumes.btrfs.mounting import release_all, top_of
 from muster.volumes.folders import IMAGE, folder_of
 from muster.volumes.messages import Begin, Report, TakeSnapshot
 from muster.worker import systemctl
@@ -75,7 +75,8 @@ RETAIN_TIMEOUT_S: Final = 60.0
 """How long a new version waits for its snapshot. It may be the fix for a program in trouble."""
 
 RESCUE_ATTEMPTS: Final = 5
-"""How often a host tries to send a volume from a failed disk, before a replica may replace it."""
+"""How often a host tries to send a volume from a failed disk, before a replica may replace it. An
+attempt without a connection says nothing about the disk, and does not count."""
 
 
 class Volumes:
@@ -165,7 +166,8 @@ class Volumes:
         if reason := self._why_not_here(check.task):
             return Plain(reason)
         before = self._disks.error(name)
-        await self._disks.probe(name, self.paths(check.task))
+        image = top_of(check.task.data, self.section.data_below)
+        await self._disks.probe(name, self.paths(check.task), image)
         if (disk_error := self._disks.error(name)) != before:
             self._publish()
         try:
@@ -436,13 +438,14 @@ class Volumes:
             except LocalError as error:
                 update(replace(data, problem=str(error)))
             else:
-                failures = 0
+                earlier = 0
                 while not await replicator.hand_over(directory, begin):
-                    failures = failures + 1 if self._disks.error(check.name) else 0
-                    if failures == RESCUE_ATTEMPTS:
+                    if not (has_failed := self._disks.error(check.name)):
+                        earlier = replicator.connections
+                    elif replicator.connections - earlier >= RESCUE_ATTEMPTS:
                         self._disks.give_up(check.name)
                         self._publish()
-                    await self._clock.sleep(BACKOFF.first_s if failures else BACKOFF.max_s)
+                    await self._clock.sleep(BACKOFF.first_s if has_failed else BACKOFF.max_s)
 
     # --- instances -------------------------------------------------------------------------------
 

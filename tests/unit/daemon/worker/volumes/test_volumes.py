@@ -21,7 +21,7 @@ from muster.base.world import TrioClock
 from muster.runtime.lines import Frames
 from muster.worker import systemctl
 from muster.worker.instances import AddressOnly, ExitStatus, OrderedInstance
-from muster.worker.volumes import snapshots
+from muster.worker.volumes import failed_disks, snapshots, volumes
 from muster.worker.volumes.volumes import Volumes
 from muster_protocol.backoff import ExponentialBackoff
 from muster_protocol.base.wire.framing import encode, frame
@@ -59,6 +59,7 @@ class Host:
         self.nursery = nursery
         self.reported: dict[str, HostData] = {}
         self.why_not = ""
+        self.requests = 0
         section = WorkerSection(users=("root",), data=("/srv",), data_below=str(directory))
         self.volumes = Volumes(
             section, clock=TrioClock(), report=self.on_report, request_stream=self.want
@@ -81,6 +82,7 @@ class Host:
         self.reported = {data.name: data for data in known.data}
 
     def want(self, wanted: DataStreamWanted) -> bool:
+        self.requests += 1
         self.nursery.start_soon(self.connect, wanted)
         return True
 
@@ -246,6 +248,22 @@ async def test_a_host_that_never_takes_the_final_snapshot_does_not_hold_up_the_e
     with trio.fail_after(snapshots.PROGRESS_TIMEOUT_S):
         await host.run(live, DataOrder(to=(A,), every_s=0.1))
     assert host.replicas()[0].why_not == "the disk is full"
+
+
+async def test_a_failed_disk_is_not_given_up_while_the_other_host_is_unreachable(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(volumes, "BACKOFF", ExponentialBackoff(0.01, 0.01))
+    monkeypatch.setattr(failed_disks, "_why_unwritable", lambda *_: "Read-only file system")
+    check = CheckProgram("wiki", 1, host.task, send=DataOrder(to=(A,)))
+    await host.volumes.inspect(check)
+    host.why_not = "its musterd does not answer"
+    host.answers(send={"why_not": "Input/output error"})
+    host.volumes.send([check], host.nursery)
+    await until(lambda: host.requests > 2 * volumes.RESCUE_ATTEMPTS)
+    assert not host.reported["wiki"].is_unreadable
+    host.why_not = ""
+    await until(lambda: host.reported["wiki"].is_unreadable)
 
 
 async def test_the_leader_learns_why_a_host_gets_no_snapshots(host: Host) -> None:
