@@ -138,6 +138,11 @@ class KnownData(msgspec.Struct, frozen=True):
         data = self.found.get(NodeId(node))
         return data.disk_error if data is not None else ""
 
+    def are_unreadable(self, nodes: Collection[str]) -> bool:
+        """Whether the volume cannot leave the failed disk of any of these hosts."""
+        volumes = [self.found.get(NodeId(node)) for node in nodes]
+        return bool(volumes) and all(each is not None and each.is_unreadable for each in volumes)
+
     def label(self, node: str) -> str:
         """The name of a node, for users."""
         if not self.is_former(node):
@@ -216,6 +221,8 @@ def _as_chosen(
         return DataChoice(why_not=say(Code.AWAITS_CHOSEN_HOST, host=rules.use))
     data = known.found[node]
     origin = _begin(data.mark if data is not None else NO_MARK, (node,), ended, known)
+    if is_lost(origin.base, ended.lost):  # it has gone on beside the data that it replaces
+        origin = replace(origin, wall=min(origin.wall, ended.wall or origin.wall))
     # Imported files have no mark. After a failure of the last host, its loss is real.
     has_failed = allocation.ended is not None and code_of(allocation.ended.reason) in _FAILOVERS
     if data is not None and data.mark == NO_MARK and not has_failed and known.notes_imports:
@@ -308,7 +315,7 @@ def _why_wait(rules: DataRules, origin: Origin, known: KnownData, nodes: Collect
         away = f"its newest data are no longer on {known.name(origin.node)}"
     else:
         away = "its newest data are on none of these hosts"
-    if origin.base < newest.mark:
+    if origin.base < newest.mark and not known.are_unreadable(newest.nodes):
         return f"{away}; the newest replica is on {known.names(newest.nodes)}"
     if origin.base == NO_MARK:
         return f"{away}, and there is no replica"

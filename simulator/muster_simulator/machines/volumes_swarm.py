@@ -65,6 +65,8 @@ class VolumesCluster(VolumeHosts, ProgramCluster):
         self.is_blackout = False
         """Whether too few hosts have power for a leader."""
         self.has_had_failed_disk = False
+        self.once_unreadable: set[str] = set()
+        """The hosts whose disks could not be read at some time."""
         self.gone = 0
         """The writes that were only on disks that were replaced."""
         self._forgotten = 0
@@ -140,7 +142,8 @@ class VolumesCluster(VolumeHosts, ProgramCluster):
         newest = self.stored().data.get(name)
         rules = PROGRAMS[name].data
         lost = [at for n, at in enumerate(times) if missing >> n & 1]
-        if newest is not None and volume.mark < newest.record.mark:
+        replica = newest.record if newest is not None else None
+        if replica and volume.mark < replica.mark and set(replica.nodes) - self.once_unreadable:
             return "starts without its newest replica"
         if not lost:
             return ""
@@ -208,6 +211,8 @@ class VolumesRun(ProgramsRun):
         node = self._host().node
         cluster.failed_disks[node] = self._rng.random() < 0.5
         cluster.has_had_failed_disk = True
+        if not cluster.failed_disks[node]:
+            cluster.once_unreadable.add(node)
         self._heap.at(self._rng.uniform(5.0, 60.0), cluster.failed_disks.pop, node, None)
 
     def _choose(self) -> None:

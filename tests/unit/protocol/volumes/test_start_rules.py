@@ -252,6 +252,21 @@ def test_a_volume_that_was_given_up_can_be_chosen_again() -> None:
     assert arrival(VolumeVersion(12, LIVE), 21, choice.origin.lost) == "aside"
 
 
+def test_the_loss_by_a_diverged_volume_begins_where_the_two_have_parted() -> None:
+    """A paused host may write on after the program has started elsewhere."""
+    lost = ((VolumeVersion(9, 10), VolumeVersion(11, LIVE)),)
+    allocation = ended(12, B, lost=lost, wall=WALL - 60)
+    facts = known({A: has(9, wall=WALL - 10), B: has(12)}, newest=NewestReplica(term=12, seen=WALL))
+    assert outcome(choose(DataRules(use="a", use_wall=WALL), allocation, facts)) == "a 55"
+
+
+@pytest.mark.parametrize(("max_loss_s", "nodes"), [(600.0, (C,)), (20.0, ())])
+def test_a_replica_that_cannot_leave_its_disk_is_not_waited_for(max_loss_s, nodes) -> None:
+    unreadable = replace(has(9, 10), disk_error="Input/output error", is_unreadable=True)
+    facts = known({B: unreadable, C: has(9, 9, wall=WALL - 30)})
+    assert choose(DataRules(max_loss_s=max_loss_s), ended(9), facts).nodes == nodes
+
+
 def test_a_first_start_overwrites_nothing() -> None:
     """A host that was away may have the data of a program that was removed."""
     lost = _lost("a first start, and no host has the directory")
