@@ -181,7 +181,7 @@ def run_build(build: Build, image: str, engine: Engine, show: Callable[[str], ob
     dockerfile = _dockerfile(build)
     if not escapes_cache(dockerfile):
         # Only its steps show what a remote Dockerfile or the ONBUILD of a base image does.
-        steps = [line for line in run(*options) if STEP.match(line)]
+        steps = [line.partition(": ")[2] for line in run(*options) if STEP.match(line)]
         if "--no-cache" in options or not escapes_cache("\n".join(steps)):
             return engine.image_id(tag)
     paths = _local_inputs(build, dockerfile)
@@ -189,7 +189,7 @@ def run_build(build: Build, image: str, engine: Engine, show: Callable[[str], ob
     if last is not None and (image_id := last.find()):
         show(f"{image}: nothing has changed since its last build")
         return image_id
-    show(f"{image}: no cache is used, because Podman's misses edits in bind mounts and heredocs")
+    show(f"{image}: no cache is used, because Podman's would miss some edits of this build")
     run(*options, "--no-cache")
     image_id = engine.image_id(tag)
     if last is not None:

@@ -1,9 +1,10 @@
 """Keeps Podman's layer cache away from the builds in which it would miss an edit.
 
-Podman's cache key lacks what a `RUN --mount` binds, and the text of a here-document. Which forms
-are affected differs by version (Buildah's issues 5400, 5225 and 6043), so none is trusted. Such a
-build runs without the cache. That always gives a new image, and so a new version. To avoid it, the
-image gets a tag with a digest of all its inputs, and is used again until one of them changes.
+Podman's cache key lacks what a `RUN --mount` binds, the text of a here-document, and the value of
+an `ARG` in instructions such as `ENV`. Which forms are affected differs by version (Buildah's
+issues 5400, 5225, 6043 and 5501), so none is trusted. Such a build runs without the cache. That
+always gives a new image, and so a new version. To avoid it, the image gets a tag with a digest of
+all its inputs, and is used again until one of them changes.
 """
 
 from __future__ import annotations
@@ -21,6 +22,20 @@ COMMENT: Final = re.compile(r"^[ \t]*(#.*)?\r?\n", re.MULTILINE)
 CONTINUATION: Final = re.compile(r"[\\`][ \t]*\r?\n")
 HERE_DOCUMENT: Final = re.compile(r"(?<!<)<<-?\s*\w")
 MOUNT: Final = re.compile(r"--mount(?:=|\s+)(\S*)")
+INSTRUCTION: Final = re.compile(r"^\s*(?:ONBUILD\s+)?(\w+)(.*)", re.MULTILINE | re.IGNORECASE)
+
+EXPANDING: Final = (
+    "ADD",
+    "COPY",
+    "ENV",
+    "EXPOSE",
+    "LABEL",
+    "STOPSIGNAL",
+    "USER",
+    "VOLUME",
+    "WORKDIR",
+)
+"""The cache knows these instructions by their text, before variables are replaced."""
 
 UNBOUND_TYPES: Final = ("cache", "secret", "ssh", "tmpfs")
 """Docker does not look at the content of these either. Without a type, a mount is a bind."""
@@ -32,7 +47,18 @@ def escapes_cache(dockerfile: str) -> bool:
     """Whether these instructions may read something that the cache ignores. In doubt, they do."""
     text = CONTINUATION.sub("", COMMENT.sub("", dockerfile))
     text = re.sub(r"""["'\\]""", "", text)
-    return bool(HERE_DOCUMENT.search(text)) or any(map(_binds, MOUNT.findall(text)))
+    binds = any(map(_binds, MOUNT.findall(text)))
+    return binds or bool(HERE_DOCUMENT.search(text)) or _expands_argument(text)
+
+
+def _expands_argument(text: str) -> bool:
+    arguments: set[str] = set()
+    for word, rest in INSTRUCTION.findall(text):
+        if word.upper() == "ARG":
+            arguments.update(each.partition("=")[0] for each in rest.split())
+        elif word.upper() in EXPANDING and arguments & set(re.findall(r"\$\{?(\w+)", rest)):
+            return True
+    return False
 
 
 def _binds(mount: str) -> bool:

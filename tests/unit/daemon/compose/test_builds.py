@@ -51,6 +51,19 @@ def test_a_bind_is_found_however_its_lines_are_broken():
         assert escapes_cache(f"FROM base{end}{text}{end}") == bool(binding), text
 
 
+@pytest.mark.parametrize(
+    ("instructions", "escapes"),
+    [
+        ("ARG V\nENV RELEASE=$V", True),
+        ("arg A=1 V=2\nlabel a=b \\\n v=${V:-0}", True),
+        ("ONBUILD ARG V\nONBUILD WORKDIR /$V", True),
+        ("ARG V\nFROM base:$V\nRUN make $V\nCMD serve $V\nENV PATH=$VENV:$PATH", False),
+    ],
+)
+def test_an_argument_escapes_the_cache_outside_of_commands(instructions, escapes):
+    assert escapes_cache(f"FROM base\n{instructions}\n") == escapes
+
+
 def test_podman_is_known_under_the_name_docker_too(tmp_path):
     environ = fake_docker(tmp_path, b"")
     script = (tmp_path / "docker").read_text()
@@ -78,8 +91,9 @@ class Podman:
         command = ["podman", "import", "-q", f"--change=ENV=BASE={label}", "-", "localhost/box"]
         subprocess.run(command, input=busybox_layer(), env=self.engine.environ, check=True)
 
-    def build(self, dockerfile: str) -> str:
-        options = ("--file=-", "--network=host", "--ulimit=nofile=1024", "--ulimit=nproc=1024")
+    def build(self, dockerfile: str, *more: str) -> str:
+        limits = "--ulimit=nofile=1024", "--ulimit=nproc=1024"
+        options = ("--file=-", "--network=host", *limits, *more)
         return run_build(Build(str(self.context), options, dockerfile), "web", self.engine, print)
 
     def app_of(self, image_id: str) -> str:
@@ -111,3 +125,13 @@ def test_podman_builds_each_edit_and_nothing_else(tmp_path, form):
     podman.import_base("2")
     assert podman.build(FORMS[form]) != image_id
     assert podman.engine.run("images", "--format={{.Repository}}").count("muster-build/") == 1
+
+
+@pytest.mark.integration
+@pytest.mark.root
+@pytest.mark.skipif(not shutil.which("podman"), reason="needs podman")
+def test_podman_gives_an_image_the_present_value_of_an_argument(tmp_path):
+    podman = Podman(tmp_path)
+    for value in ("one", "two", "one"):
+        image_id = podman.build("FROM localhost/box\nARG V\nENV R=$V", f"--build-arg=V={value}")
+        assert f"R={value}" in podman.engine.run("inspect", "--format={{.Config.Env}}", image_id)
