@@ -6,6 +6,7 @@ import gzip
 import json
 import os
 import random
+import re
 import shutil
 import subprocess
 import sys
@@ -38,6 +39,8 @@ CREATE ROLE "Old ""Owner"; CREATE ROLE auditor; CREATE ROLE reader;
 CREATE DATABASE "old-shop" OWNER "Old ""Owner";
 ALTER DATABASE "old-shop" SET search_path = app, public;
 ALTER DATABASE "old-shop" SET timezone = 'Asia/Tokyo';
+ALTER DATABASE "old-shop" SET synchronous_commit = off;
+ALTER ROLE "Old ""Owner" IN DATABASE "old-shop" SET synchronous_commit = local;
 ALTER ROLE "Old ""Owner" IN DATABASE "old-shop" SET work_mem = '7MB';
 ALTER ROLE auditor IN DATABASE "old-shop" SET work_mem = '9MB';
 GRANT CONNECT ON DATABASE "old-shop" TO reader;
@@ -63,6 +66,7 @@ COMMENT ON TABLE app.invoices IS 'first;
 GRANT ALL ON x TO y;
 \! last';
 GRANT SELECT ON app.invoices TO auditor, reader;
+ALTER DEFAULT PRIVILEGES GRANT SELECT ON TABLES TO reader;
 """
 
 CONTENT = """
@@ -161,6 +165,34 @@ def test_the_new_owner_gets_all_of_a_dump_and_no_further_rights(dumps, form: str
     has_settings = form not in ("plain", "only-clean", "inserts")
     assert (settings == "app, public\nAsia/Tokyo\n7MB\n") == has_settings
     assert ("lacks the database's settings" not in said) == has_settings
+
+
+def test_a_dump_does_not_turn_off_synchronous_commits(dumps) -> None:
+    assert "synchronous_commit is left out" in load(dumps["custom"])
+    assert sql("SHOW synchronous_commit", user="shop") == "on\n"
+
+
+@pytest.mark.parametrize("form", ["plain", "only-clean", "custom"])
+def test_the_default_privileges_of_the_old_owner_go_to_the_new_one(dumps, form: str) -> None:
+    load(dumps[form])
+    sql("CREATE TABLE app.later ()", user="shop")
+    assert sql("SELECT has_table_privilege('reader', 'app.later', 'SELECT')") == "t\n"
+
+
+def test_the_owner_cannot_alter_the_c_functions_of_a_trusted_extension(dumps) -> None:
+    load(dumps["custom"])
+    owner = "SELECT proowner::regrole FROM pg_proc WHERE proname = 'uuid_generate_v5'"
+    assert sql(owner) == "postgres\n"
+
+
+def test_a_load_warns_of_what_gives_the_owner_more_than_its_tables(dumps) -> None:
+    assert not re.search("row security|event trigger", load(dumps["only-clean"]))
+    more = b"""ALTER TABLE app.invoices ENABLE ROW LEVEL SECURITY;
+        CREATE FUNCTION app.f() RETURNS event_trigger LANGUAGE plpgsql AS 'BEGIN END';
+        CREATE EVENT TRIGGER audit ON sql_drop EXECUTE FUNCTION app.f();"""
+    said = load(before_the_end(dumps["only-clean"], more))
+    assert "row security of app.invoices" in said
+    assert "event trigger audit" in said
 
 
 @pytest.mark.parametrize("form", ["create", "tar"])

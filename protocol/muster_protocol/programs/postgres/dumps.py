@@ -45,15 +45,34 @@ SET ROLE "{owner}";
 _ENDING: Final = b"""
 SET ROLE NONE;
 DELETE FROM pg_temp.muster_load;
-ALTER ROLE "%b" NOSUPERUSER;
+ALTER ROLE "%(owner)b" NOSUPERUSER;
+DO $$ DECLARE found text; BEGIN
+    SELECT min(oid::regclass::text) INTO found FROM pg_class
+        WHERE relrowsecurity AND NOT relforcerowsecurity AND relowner = '"%(owner)b"'::regrole;
+    IF found IS NOT NULL THEN RAISE WARNING
+        '%(owner)b owns all tables, so the row security of %% and its like does not bind it', found;
+    END IF;
+    FOR found IN SELECT evtname FROM pg_event_trigger WHERE evtowner = '"%(owner)b"'::regrole LOOP
+        RAISE WARNING 'the event trigger %% lets %(owner)b run code as any user who changes this '
+            'database, also as postgres: drop it if you do not need it', found;
+    END LOOP;
+END $$;
 COMMIT;
 """
 
 _AS_EXTENSION_OWNER: Final = (
-    b"SELECT pg_catalog.set_config('role', 'none', false) WHERE NOT EXISTS (SELECT FROM "
-    b'pg_catalog.pg_available_extension_versions WHERE trusted AND name = %b); %b SET ROLE "%b";\n'
+    b"SET ROLE NONE; ALTER ROLE %(owner)b NOSUPERUSER; DO $$ BEGIN IF EXISTS (SELECT FROM "
+    b"pg_catalog.pg_available_extension_versions WHERE trusted AND name = '%(name)b') THEN "
+    b"SET ROLE %(owner)b; END IF; END $$; %(statement)b "
+    b"SET ROLE NONE; ALTER ROLE %(owner)b SUPERUSER; SET ROLE %(owner)b;\n"
 )
-"""Who owns an untrusted extension may call its functions, such as those that read files."""
+"""Who owns an untrusted extension may call its functions, such as those that read files. A
+superuser would also own the C functions of a trusted one."""
+
+_KEEP_SYNCHRONOUS: Final = (
+    b"DO $$ BEGIN RAISE WARNING 'the setting synchronous_commit is left out, because a failover "
+    b"would lose commits'; END $$;\n"
+)
 
 _CHECK_LOCALE: Final = (
     b"DO $$ BEGIN IF EXISTS (SELECT FROM pg_database d WHERE datname = current_database() AND "
@@ -78,13 +97,16 @@ _LEFT_OUT: Final = _pattern(
     rb"(BEGIN|COMMIT);\s*\Z",
     rb"\\(connect|encoding|restrict|unrestrict) ",
     rb"(RE)?SET SESSION AUTHORIZATION\b",
-    rb"ALTER .* OWNER TO NAME;\s*\Z",
     rb"DROP DATABASE ",
     rb"(GRANT|REVOKE) [A-Z, ]+ ON DATABASE ",
 )
 _CREATE_DATABASE: Final = _pattern(rb"CREATE DATABASE (NAME)")
 _LANGUAGE: Final = _pattern(rb"(?:LOCALE|LC_COLLATE) = '(?!C[.']|POSIX)([\w.@-]+)'")
-_DATABASE_OWNER: Final = _pattern(rb"ALTER DATABASE NAME OWNER TO (NAME);")
+_OWNER: Final = _pattern(rb"ALTER .* OWNER TO (NAME);\s*\Z")
+_ASYNCHRONOUS: Final = _pattern(
+    rb"""ALTER (ROLE NAME IN )?DATABASE NAME SET "?synchronous_commit"? TO '(?!on'|remote_apply')"""
+)
+_DEFAULT_PRIVILEGES: Final = _pattern(rb"ALTER DEFAULT PRIVILEGES FOR ROLE (NAME)")
 _OF_DATABASE: Final = _pattern(rb"(ALTER|COMMENT ON) DATABASE NAME")
 _OF_ROLE: Final = _pattern(rb"ALTER ROLE (NAME) IN DATABASE NAME")
 _EXTENSION: Final = _pattern(rb'CREATE EXTENSION (?:IF NOT EXISTS )?"?([\w-]+)')
@@ -119,7 +141,7 @@ class DumpScript:
     def __init__(self, owner: str) -> None:
         """`owner`: the name of the database and of its owner, which needs no escaping."""
         self._owner = owner.encode()
-        self._old_owners: list[bytes] = []
+        self._old_owners: set[bytes] = set()
         self._has_standard_strings = True
         self.has_settings = False
         """Whether the dump describes its database. Plain ones do so only with `--create`."""
@@ -151,7 +173,7 @@ class DumpScript:
             raise LocalError("this is no output of pg_dump")
         if not is_complete:
             raise LocalError("the dump is cut off: it lacks the last lines that pg_dump writes")
-        yield _ENDING % self._owner
+        yield _ENDING % {b"owner": self._owner}
 
     def _statement(self, line: bytes, following: Iterator[bytes]) -> bytes:
         """The lines up to the first that ends with a semicolon outside of all quotes."""
@@ -191,28 +213,41 @@ class DumpScript:
 
     def _rewritten(self, statement: bytes) -> bytes:
         """Errors: LocalError."""
-        owner = b'"%b"' % self._owner
         if statement.startswith(b"SET standard_conforming_strings "):
             self._has_standard_strings = b"off" not in statement
         if created := _CREATE_DATABASE.match(statement):
             self.has_settings = True
-            self._old_owners = [created[1]]  # with `--no-owner`, the dump names no other
+            self._old_owners = {created[1]}  # with `--no-owner`, the dump names no other
             language = _LANGUAGE.search(statement)
             return _CHECK_LOCALE % language[1] if language else b"\n"
-        if found := _DATABASE_OWNER.match(statement):
-            self._old_owners.append(found[1])
-        if _LEFT_OUT.match(statement):
+        if found := _OWNER.match(statement):
+            self._old_owners.add(found[1])
+        if found or _LEFT_OUT.match(statement):
             return b"\n" * statement.count(b"\n")
         if statement.startswith(b"\\"):
             raise _foreign_command(statement)
+        return self._setting(statement) or self._object(statement)
+
+    def _setting(self, statement: bytes) -> bytes:
+        """A setting of the old database, for the new one. Empty for another statement."""
+        owner = b'"%b"' % self._owner
+        if _ASYNCHRONOUS.match(statement):
+            return _KEEP_SYNCHRONOUS
         if found := _OF_DATABASE.match(statement):
             return b"%b DATABASE %b%b" % (found[1], owner, statement[found.end() :])
         if found := _OF_ROLE.match(statement):
             role = owner if found[1] in self._old_owners else found[1]
             setting = b"ALTER ROLE %b IN DATABASE %b%b" % (role, owner, statement[found.end() :])
             return _tolerating(setting, _IF_ROLE_IS_MISSING + b"'settings are left out'")
+        return b""
+
+    def _object(self, statement: bytes) -> bytes:
+        owner = b'"%b"' % self._owner
         if found := _EXTENSION.match(statement):
-            return _AS_EXTENSION_OWNER % (b"'%b'" % found[1], statement.rstrip(), self._owner)
+            parts = {b"owner": owner, b"name": found[1], b"statement": statement.rstrip()}
+            return _AS_EXTENSION_OWNER % parts
+        if (found := _DEFAULT_PRIVILEGES.match(statement)) and found[1] in self._old_owners:
+            statement = statement[: found.start(1)] + owner + statement[found.end() :]
         if _PRIVILEGES.match(statement):
             return _tolerating(statement, _IF_ROLE_IS_MISSING + b"'privileges are left out'")
         if statement.startswith(b"SELECT pg_catalog.lo_unlink("):
