@@ -57,8 +57,8 @@ class SlowHosts(deployments.LedgerHosts):
             state = replace(state, is_migration=task.is_migration, ending="ended")
             if task.name not in states and all(each.phase in SETTLED for each in members):
                 started = states[task.name] = replace(state, phase=MemberPhase.STARTING)
-                self.steps += [f"begin {task.command[1]}"] * task.is_migration
-                is_done = task.is_migration and f"end {task.command[1]}" in self.steps
+                self.steps += [f"begin {task.command[1]}"] * task.once
+                is_done = task.once and f"end {task.command[1]}" in self.steps
                 takes_s = 1.0 if is_done else float(task.command[2])
                 self.heap.at(takes_s, self._up, host, machine, epoch, task, started)
             members.append(states.get(task.name, state))
@@ -68,10 +68,10 @@ class SlowHosts(deployments.LedgerHosts):
     def _up(self, host, machine, epoch, task, started):
         _, states = self.groups[epoch]
         if states.get(task.name) is started and epoch in host.processes:
-            phase = MemberPhase.DONE if task.is_migration else MemberPhase.RUNNING
+            phase = MemberPhase.DONE if task.once else MemberPhase.RUNNING
             phase = MemberPhase.FAILED if task.command[1] == "bad" else phase
             states[task.name] = replace(started, phase=phase)
-            self.steps += [f"end {task.command[1]}"] * task.is_migration
+            self.steps += [f"end {task.command[1]}"] * task.once
             self._start_next(host, machine, epoch)
 
     def working(self):
@@ -91,10 +91,10 @@ class Stack(deployments.Deployments):
         self.file = directory / "web.toml"
         self.head = head
 
-    def apply(self, app, *, migrate="", more=""):
+    def apply(self, app, *, migrate="", more="", key="migration"):
         members = ['name = "db"\ncommand = "x 0 1"', f'name = "app"\ncommand = "x {app}"']
         if migrate:
-            members.insert(1, f'name = "migrate"\nmigration = true\ncommand = "x {migrate}"')
+            members.insert(1, f'name = "migrate"\n{key} = true\ncommand = "x {migrate}"')
         tables = "".join(f"[[web.members]]\n{member}\n" for member in members)
         self.file.write_text(f"[web]\n{self.head}\n{more}\n{tables}")
         return self.muster("apply", "--yes", str(self.file))
@@ -147,10 +147,10 @@ def test_instances_leave_excluded_hosts_one_after_the_other(monkeypatch):
     assert sorted(cluster.running()) == ["h2", "h3"]
 
 
-def migrating(monkeypatch, directory, takes_s=90, head=""):
+def migrating(monkeypatch, directory, takes_s=90, head="", key="migration"):
     stack = Stack(monkeypatch, directory, head)
     assert stack.apply("1 1").code == 0
-    stack.begin(lambda: stack.apply("2 1", migrate=f"2 {takes_s}"))
+    stack.begin(lambda: stack.apply("2 1", migrate=f"2 {takes_s}", key=key))
     stack.run(5.0)
     assert stack.hosts.steps == ["begin 2"]
     return stack
@@ -180,6 +180,20 @@ def test_a_change_waits_for_a_running_migration_and_says_so(monkeypatch, tmp_pat
     assert (done.code, stack.hosts.steps[:2]) == (0, ["begin 2", "end 2"]), done
     assert stack.hosts.heap.now - began > 80.0
     assert "waits for its running migration migrate" in done.out + done.stderr
+
+
+def test_a_release_waits_for_a_member_with_once(monkeypatch, tmp_path):
+    stack = migrating(monkeypatch, tmp_path, takes_s=30, key="once")
+    assert stack.apply("3 1", migrate="3 1", key="once").code == 0
+    assert stack.hosts.steps == ["begin 2", "end 2", "begin 3", "end 3"]
+
+
+@pytest.mark.slow
+def test_a_hung_member_with_once_holds_up_no_rollback(monkeypatch, tmp_path):
+    head = 'on-failure = "rollback"\nhealthy-within = "15s"'
+    stack = migrating(monkeypatch, tmp_path, takes_s=10**6, head=head, key="once")
+    stack.run(60.0)
+    assert stack.hosts.working() == ["1"]
 
 
 @pytest.mark.slow

@@ -3,6 +3,9 @@
 That holds for releases, rollbacks, restarts and moves, but not for `muster stop`. A migration may
 hang, so they wait only during its first hour. A report may be a second old, so a migration that is
 next in line counts as running, and the worker itself waits before it replaces any member.
+
+A member with `once` often migrates, too. But it may as well wait for something that a bad release
+lacks, so it holds up no return to the good version.
 """
 
 from __future__ import annotations
@@ -20,9 +23,14 @@ def why_migration_goes_first(decision: Decision, instance: InstanceKey) -> Reaso
     name = instance[0]
     task = decision.stored.programs[name].record.task
     members = zip(task.member_names, task.members, strict=True)
-    declared = [member for member, own in members if own.is_migration]
     rollout = decision.rollouts.get(name)
-    if rollout is not None and rollout.is_return and decision.stored.is_gated(instance):
+    is_return = rollout is not None and rollout.is_return
+    declared = [
+        member
+        for member, own in members
+        if own.is_migration or (own.once and not own.schedule and not is_return)
+    ]
+    if is_return and decision.stored.is_gated(instance):
         return ""  # the volume returns to its snapshot, which undoes the migration
     state = decision.state(instance)
     if state is None:  # its host has not reported to this leader yet
