@@ -24,7 +24,7 @@ from muster.scheduler.commands.images.engines import NotInstalled, engines, find
 from muster.scheduler.commands.images.local_image import LocalImage
 from muster.scheduler.commands.uploads import stored_image_entry
 from muster.scheduler.commands.waiting import call_with_retry
-from muster_protocol.control.programs import HostRow
+from muster_protocol.control.programs import HostRow, ProgramRow
 from muster_protocol.errors import UsageError
 from muster_protocol.programs.folders import MountPoint, mounted_folders
 from muster_protocol.programs.images import pushed_containers, pushed_images
@@ -70,6 +70,8 @@ def prepared(args: argparse.Namespace, context: Context) -> tuple[dict[str, Any]
     report.end_if_refused()
     for note in report.decisions if deployed.members else (*report.notes, *ALWAYS):
         context.terminal.note(note)
+    if program is None and not project.is_named:
+        _warn_of_twin(stack, listed().programs, context)
     architecture = _architecture(stack.program, listed().hosts, deployed)
     built = _built(stack, architecture, context) if args.build else {}
     return {stack.name: stack.table}, PreparedProject(built, project.variables, basis_of(program))
@@ -85,6 +87,17 @@ def _deployed_folders(context: Context, name: str, program: Program | None) -> D
         return Deployed()
     versions = [] if left is None else [{MountPoint(x, at): folder for x, at, folder in left}]
     return Deployed(versions, is_removed=left != ())
+
+
+def _warn_of_twin(stack: Stack, rows: list[ProgramRow], context: Context) -> None:
+    """A checkout under another name is a new project, as in Compose. It may be meant as one."""
+    mounts = mounted_folders(stack.program.task).keys()
+    twins = [x.name for x in rows if x.program and mounts & mounted_folders(x.program.task).keys()]
+    if twins:
+        context.terminal.note(
+            f"warning: {stack.name} is a new project, named after its directory, and its volumes "
+            f"start empty. If you mean to release {twins[0]}, write `name: {twins[0]}` in the file"
+        )
 
 
 def _check_mounts(stack: Stack, deployed: Task, report: Report) -> None:

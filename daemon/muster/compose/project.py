@@ -45,6 +45,8 @@ class Project(msgspec.Struct, frozen=True):
     extension: dict[str, Any] = {}
     keeps_secrets: bool = False
     """The cluster has its secrets, and their files may be missing here."""
+    is_named: bool = True
+    """False if it is named after its directory."""
 
 
 def load(
@@ -57,12 +59,13 @@ def load(
         report.note("COMPOSE_FILE is ignored: name its files on the command line")
     files = _with_override(files, report)
     read = [(file, document) for file in files for document in documents(file, report)]
-    name = _name([document for _, document in read], directory, variables, report)
+    given = _given_name([document for _, document in read], variables, report)
+    name = re.sub(r"[^a-z0-9_-]", "", (given or os.path.basename(directory)).lower()).lstrip("_-")
     variables["COMPOSE_PROJECT_NAME"] = name
     loader = _Loader(Paths(directory, environ.get("HOME", ""), directory), variables, report, ())
     model = loader.model(read)
     extension = model.pop(EXTENSION)
-    return Project(name, directory, files, variables, model, extension)
+    return Project(name, directory, files, variables, model, extension, is_named=bool(given))
 
 
 def _variables(
@@ -92,14 +95,13 @@ def _with_override(files: Sequence[str], report: Report) -> list[str]:
     return [*files, override]
 
 
-def _name(read: list[Any], directory: str, variables: Mapping[str, str], report: Report) -> str:
-    name = os.path.basename(directory)
+def _given_name(read: list[Any], variables: Mapping[str, str], report: Report) -> str:
+    name = ""
     for document in read:
         with report.at("name"):
             if isinstance(document, dict) and document.get("name"):
                 name = interpolated(values.text(document["name"]), variables, report) or name
-    name = variables.get("COMPOSE_PROJECT_NAME") or name
-    return re.sub(r"[^a-z0-9_-]", "", name.lower()).lstrip("_-")
+    return variables.get("COMPOSE_PROJECT_NAME") or name
 
 
 class _Loader:

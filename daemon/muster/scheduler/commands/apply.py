@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from muster.control.cli.context import Exit
 from muster.control.cli.parser import Misused
 from muster.scheduler.commands import program_views as views
-from muster.scheduler.commands.declaring import declared, from_table, warn_of_zone
+from muster.scheduler.commands.declaring import add_allow_empty, declared, from_table, warn_of_zone
 from muster_protocol.errors import MusterError, UsageError
 from muster_protocol.programs.records import PROGRAMS_MAX, PlanBasis
 
@@ -74,11 +74,7 @@ def arguments(parser: Parser) -> None:
         action="store_true",
         help="keep the stored secrets, and do not read their files",
     )
-    parser.add_argument(
-        "--allow-empty",
-        action="store_true",
-        help="let a container start on an empty folder in place of the one with its data",
-    )
+    add_allow_empty(parser)
     parser.add_argument(
         "--allow-older",
         action="store_true",

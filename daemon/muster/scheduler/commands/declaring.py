@@ -17,7 +17,7 @@ from muster.control.cli.parser import Misused
 from muster.scheduler.commands.local_files import LocalFiles
 from muster.scheduler.commands.option_tables import from_table
 from muster.scheduler.commands.option_values import allow_lists, redirects
-from muster.scheduler.commands.run_options import add_options, fields_of, given
+from muster.scheduler.commands.run_options import add_allow_empty, add_options, fields_of, given
 from muster_protocol.errors import UsageError
 from muster_protocol.programs.records import (
     BTRFS_INTERVAL_S,
@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     from muster.control.cli.context import Context
     from muster.scheduler.commands.uploads import Uploads
 
-__all__ = ["add_options", "declared", "from_table", "warn_of_zone"]
+__all__ = ["add_allow_empty", "add_options", "declared", "from_table", "warn_of_zone"]
 
 SECRET_BYTES_MAX: Final = 64 * 1024
 """The largest secret file. A whole declaration may not be larger, either."""

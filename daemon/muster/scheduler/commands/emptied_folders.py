@@ -1,7 +1,5 @@
-"""`muster apply` gives no container an empty folder in place of its data, unless the user agrees.
-
-The check uses the plan. That is enough, because the daemon refuses a plan that has become stale.
-"""
+"""`muster apply` and `muster run` give no container an empty folder in place of its data, unless
+the user agrees. The check uses the plan."""
 
 from __future__ import annotations
 

@@ -10,7 +10,13 @@ from muster.agents.commands import packing
 from muster.control.cli.context import Command, Exit
 from muster.control.cli.parser import Misused, values_of
 from muster.scheduler.commands import program_views as views
-from muster.scheduler.commands.declaring import add_options, declared, from_table, warn_of_zone
+from muster.scheduler.commands.declaring import (
+    add_allow_empty,
+    add_options,
+    declared,
+    from_table,
+    warn_of_zone,
+)
 from muster_protocol.errors import MusterError, UsageError
 from muster_protocol.programs.options import RUN_OPTIONS, option_of
 from muster_protocol.programs.workloads import is_agent
@@ -63,6 +69,7 @@ def _run_arguments(parser: Parser) -> None:
     parser.add_argument(
         "--watch", action="store_true", help="deploy again whenever the Python code is saved"
     )
+    add_allow_empty(parser)
     add_options(parser)
     parser.usage = "muster run [OPTIONS] -- COMMAND"
     parser.epilog = RUN_HELP
@@ -85,14 +92,18 @@ def _run(args: argparse.Namespace, context: Context) -> int:
 
 
 def _deploy(name: str, args: argparse.Namespace, context: Context) -> int:
+    from muster.scheduler.commands.emptied_folders import check_folders
     from muster.scheduler.commands.job_streams import refuse_input
-    from muster.scheduler.commands.retries import with_pull
+    from muster.scheduler.commands.retries import put, with_pull
 
     if (args.artifact or args.push) and not args.replace:
         _refuse_existing(name, context)
     fields = declared(name, args, context)  # this may read a secret from the input
     refuse_input(context)
     warn_of_zone(name, args, context)
+    is_checked = args.replace and args.image and args.data
+    plan = [put(context, replace=True, dry_run=True, **fields)] if is_checked else []
+    check_folders(context, plan, is_allowed=args.allow_empty)
     return _declare(args, context, with_pull(fields) if args.pull else fields)
 
 
@@ -154,7 +165,12 @@ def _agent_name(args: argparse.Namespace) -> str:
 def _refuse_late_options(args: argparse.Namespace, context: Context) -> None:
     """Errors: Misused if the command has an option of ours, unless `--` comes before it."""
     old_keys = [option.old_key for option in RUN_OPTIONS if option.old_key]
-    passed = ["pull", "watch", *(option.key for option in RUN_OPTIONS if option.is_passed_late)]
+    passed = [
+        "pull",
+        "watch",
+        "allow-empty",
+        *(option.key for option in RUN_OPTIONS if option.is_passed_late),
+    ]
     ours = {f"--{name}" for name in (*values_of(args), *old_keys) if name != "command"}
     argv = [word.partition("=")[0] for word in args.command]
     for late in (word for word in argv if word in ours or word == "--"):

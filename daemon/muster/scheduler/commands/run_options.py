@@ -10,6 +10,14 @@ from muster.scheduler.commands.option_values import KINDS
 from muster_protocol.programs.options import DEFAULTS, SECTIONS, TABLE_OPTIONS, Option
 
 
+def add_allow_empty(parser: Parser) -> None:
+    parser.add_argument(
+        "--allow-empty",
+        action="store_true",
+        help="let a container start on an empty folder in place of the one with its data",
+    )
+
+
 def add_options(parser: Parser) -> None:
     """Add the options, and the command at the end."""
     for title, options in SECTIONS.items():

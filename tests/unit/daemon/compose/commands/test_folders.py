@@ -180,6 +180,30 @@ def test_a_toml_file_needs_that_consent_too_but_not_for_its_way_back(shop, table
     assert [apply("a"), apply("b"), apply("b", "--allow-empty"), apply("a")] == [0, 2, 0, 0]
 
 
+def test_run_replace_needs_that_consent_too(shop):
+    def run(folder, *options):
+        mount = "--data", "/srv/shop", "--volume", f"/srv/shop/{folder}:/data"
+        argv = "run", "--name", "shop", "--image", "a", "--replace", "--detach", *mount
+        return muster(*shop.socket, *argv, *options).code
+
+    assert [run("a"), run("b"), shop.stored().number] == [0, 2, 1]
+    assert [run("a", "--allow-empty"), run("b", "--allow-empty"), run("a")] == [2, 0, 0]
+
+
+def test_a_checkout_under_another_name_is_told_that_it_starts_empty(shop):
+    def apply(directory, service="db", head=""):
+        file = shop.top / directory / "compose.yaml"
+        file.parent.mkdir(exist_ok=True)
+        services = f"services: {{{service}: {{image: a, volumes: ['db:/data']}}}}"
+        file.write_text(f"{head}\n{services}\nvolumes: {{db: }}")
+        done = muster(*shop.socket, "apply", str(file), "--yes")
+        assert done.code == 0, done.stderr
+        return "write `name: shop`" in done.stderr
+
+    assert [apply("shop"), apply("shop"), apply("wiki", service="pg")] == [False] * 3
+    assert [apply("staging", head="name: staging"), apply("shop-main")] == [False, True]
+
+
 # --- projects that release 0.6.0 has deployed -----------------------------------------------------
 
 WITHOUT_WAITING = """
