@@ -49,6 +49,7 @@ UNMOVED: Final = (
     "muster.agents.pool",
     "muster.api",
     BLOB_SERVER,
+    KEEPER,
     "muster.volumes.archives",
     "muster.volumes.fill",
 )

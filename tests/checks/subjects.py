@@ -40,22 +40,22 @@ SUBJECTS: Final = {
     "node": """accidents components_page dev dev_images idle setting_up start_refused
         whole_nodes""",
     "packaging": "packag* release",
-    "postgres": "postgres",
+    "postgres": "postgres*",
     "programs": "cron deployments jobs programs scrambled_reasons",
     "runtime": "agents agents_page queue_* resources stuck_threads variable*",
     "scheduler": """deployments failover* fencing gpus_swarm groups image_digests jobs keeper*
         maintenance member_updates names placement* ports programs* resolvers rollback_note
-        rollouts* spread_* verdicts""",
+        rollouts* spread_* verdicts clones group_rollouts schedules volume_starts""",
     "shared": "banlist shared_*",
     "signals": "built_in_signals router_*",
     "simulator": "*_swarm regressions simulate",
     "store": """acknowledged applying bulk_saves commit_news crash_states divergence durability
-        full_* large_writes leases locks paging raft_* recovery seats splits survivors_* votes
+        full_* large_writes lease* locks paging raft_* recovery seats splits survivors_* votes
         witness local_reads log_replay regressions""",
     "systemd": "unit",
     "testing": "agents",
     "volumes": """btrfs_image data_freeze group_data grown_image power_cuts program_data
-        host_faults retained_snapshots volume_*""",
+        failed_disks host_faults retained_snapshots volume_*""",
     "worker": "containers exec exec_* image_lookups network_removal programs stack* worker*",
 }
 """For each package, patterns for the names of its test files, without `test_` and `.py`. The daemon

@@ -170,5 +170,6 @@ def copy_of(ports: Ports) -> FakeNode:
         log=ports.log,
         alert_program=ports.alert_program,
         observer=ports.observer,
+        is_clone=ports.is_clone,
         dial_worker=ports.dial_worker,
     )

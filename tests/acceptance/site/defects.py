@@ -29,7 +29,7 @@ DEFECTS: Final = {
     # A failover does not announce what it has lost.
     "lost": Defect(
         "muster_protocol/scheduler/hosts.py",
-        "if origin is None or origin.base == origin.before:",
+        "if origin is None or not origin.has_loss:",
         "if True:",
         "power:wiki,power:shop",
     ),
