@@ -207,9 +207,16 @@ def _until_built(context: Context, name: str) -> ExplainResult:
 def until_ended(
     context: Context, name: str, meanwhile: Callable[[ProgramsResult | None], None] = sleep
 ) -> ProgramsResult:
-    """Wait for the end of a job, however long it runs. Errors: NotDone if no host takes it."""
+    """Wait for the end of a job, however long it runs. Errors: NotDone if no host takes it, or if
+    another run takes its place."""
+    versions: set[int] = set()
 
     def classify(result: ProgramsResult) -> Progress:
+        jobs = (row.program for row in result.programs if row.program is not None)
+        versions.update(job.version for job in jobs if not job.has_schedule)
+        if len(versions) > 1:
+            what = f"{name} was replaced or restarted by another command, which ends this run"
+            raise NotDone(what, f"muster logs {name} shows both runs")
         instances = list(instances_of(result))
         states = {instance.state for _, instance in instances}
         if states <= {"waiting"}:
