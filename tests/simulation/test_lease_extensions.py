@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import os
 from pathlib import Path
 
 import pytest
@@ -27,8 +28,8 @@ class Daemon:
     """The handlers of one run."""
 
     def __init__(self, cluster, sim, directory):
-        self._cluster = cluster
-        self._sim = sim
+        self.cluster = cluster
+        self.sim = sim
         self.extensions = LeaseExtensions(sim.running.ports)
         self.extensions._directory = directory
         self.extensions._shutdown_file = directory / "shutdown"
@@ -47,7 +48,7 @@ class Daemon:
 
     async def lasts_s(self):
         began = trio.current_time()
-        while isinstance(await self._cluster.do(self._sim, Get(LEASES + LEASE)), Done):  # noqa: ASYNC110
+        while isinstance(await self.cluster.do(self.sim, Get(LEASES + LEASE)), Done):  # noqa: ASYNC110
             await trio.sleep(0.25)
         return pytest.approx(trio.current_time() - began, abs=1.0)
 
@@ -114,3 +115,24 @@ async def test_the_end_of_one_extension_leaves_the_next_one_alone(autojump_clock
         assert (await new.renew()).id != first.id
         await new.locks.leases_renew(LeaseParams(lease=LEASE, unused_extension=first.id), ME)
         assert await new.lasts_s() == EXTENDED_EXPIRY_S
+
+
+async def test_a_quick_second_stop_waits_for_the_holders_of_the_first(autojump_clock, tmp_path):
+    async with two_runs(tmp_path) as (old, new), trio.open_nursery() as nursery:
+        with Path((await old.stop()).marker).open() as marker:  # noqa: ASYNC230
+            fcntl.flock(marker, fcntl.LOCK_SH)
+            nursery.start_soon(new.extensions.end_earlier)
+            await trio.sleep(0.5)
+            with trio.move_on_after(2.0) as waiting:
+                await new.extensions.prepare_restart()
+            assert waiting.cancelled_caught, "the holder has neither a marker nor a daemon"
+
+
+async def test_a_daemon_ends_the_extensions_that_a_short_run_has_left(autojump_clock, tmp_path):
+    async with two_runs(tmp_path) as (old, new), trio.open_nursery() as nursery:
+        await old.stop()
+        with trio.move_on_after(1.0):
+            await Daemon(old.cluster, old.sim, tmp_path).extensions.end_earlier()
+        nursery.start_soon(new.extensions.end_earlier)
+        assert await new.lasts_s() == EXPIRY_TIMEOUT_S
+    assert os.listdir(tmp_path) == []

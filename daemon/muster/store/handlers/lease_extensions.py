@@ -37,6 +37,10 @@ POLL_INTERVAL_S: Final = 0.1
 MARKER_PREFIX: Final = "restart-"
 MARKER_MODE: Final = 0o644
 
+REMOVED_PREFIX: Final = "removed-"
+"""An empty file of this name stands for a removed marker until its extension has ended, because
+this run of the daemon may be too short for that. The rest of the name is the extension's id."""
+
 
 class LeaseExtensions:
     """Start `end_earlier` with the daemon, and await `prepare_restart` before it stops."""
@@ -128,13 +132,14 @@ class LeaseExtensions:
         """End the extensions that the last run has granted, so that dead holders lose their locks.
         The markers stay until the cluster answers, because no client could renew before."""
         markers = sorted(self._directory.glob(f"{MARKER_PREFIX}*"))
-        if not markers:
+        removed = sorted(self._directory.glob(f"{REMOVED_PREFIX}*"))
+        if not (markers or removed):
             return
         await self._until_answered(lambda: StoredRecords(self._node).revision_of_quorum())
         if self._is_stopping:  # the markers count for the next restart
             return
         unused: set[str] = set()
-        in_use: set[str] = set()
+        in_use = {each.name.removeprefix(REMOVED_PREFIX) for each in removed}
         for marker in markers:
             try:
                 id_, is_locked = _remove(marker)
@@ -142,10 +147,15 @@ class LeaseExtensions:
                 self._report(error)
             else:
                 (in_use if is_locked else unused).add(id_)
+        if in_use:  # a stop has to wait for their holders, although they have not renewed here yet
+            self._renewed_at[""] = self._clock.now()
         # The command of a holder that has just died or given up needs a moment to end.
         for delay_s, ids in ((EXPIRY_TIMEOUT_S - LEASE_S, unused), (LEASE_S, in_use)):
             await self._clock.sleep(delay_s)
             await self._until_answered(functools.partial(self._end, ids - {""}))
+            for id_ in sorted(ids):
+                with contextlib.suppress(OSError):  # the next run then ends it again, to no effect
+                    (self._directory / f"{REMOVED_PREFIX}{id_}").unlink()
 
     async def _end(self, ids: Set[str]) -> None:
         for entry in await StoredRecords(self._node).list_prefix(LEASES):
@@ -163,9 +173,11 @@ class LeaseExtensions:
 def _remove(marker: Path) -> tuple[str, bool]:
     """Returns the id of its extension, and whether a client still relies on it. Errors: OSError."""
     with marker.open(errors="replace") as file:
+        id_ = file.read()
+        marker.with_name(f"{REMOVED_PREFIX}{id_}").touch()
         marker.unlink()
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            return file.read(), True
-        return file.read(), False
+            return id_, True
+        return id_, False
