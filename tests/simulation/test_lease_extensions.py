@@ -136,3 +136,15 @@ async def test_a_daemon_ends_the_extensions_that_a_short_run_has_left(autojump_c
         nursery.start_soon(new.extensions.end_earlier)
         assert await new.lasts_s() == EXPIRY_TIMEOUT_S
     assert os.listdir(tmp_path) == []
+
+
+async def test_a_daemon_that_stops_before_it_knows_the_version_keeps_the_markers(
+    autojump_clock, tmp_path, monkeypatch
+):
+    async with two_runs(tmp_path) as (old, new):
+        marker = Path((await old.stop()).marker)
+        with monkeypatch.context() as patch:
+            patch.setattr(new.sim.running.ports, "cluster_version", lambda: 0)
+            await new.extensions.prepare_restart()
+        await new.extensions.end_earlier()
+        assert os.listdir(tmp_path) == [marker.name]

@@ -61,10 +61,14 @@ class LeaseExtensions:
 
     async def prepare_restart(self) -> None:
         """Wait until each living client has renewed its lease, and so has got an extension."""
-        is_known = features.KEPT_LOCKS.in_cluster(self._node.cluster_version())
-        self._is_stopping = is_known and not self._shutdown_file.exists()
-        while self._is_stopping and self._awaited():
+        self._is_stopping = not self._shutdown_file.exists()
+        while self._extends and self._awaited():
             await self._clock.sleep(POLL_INTERVAL_S)
+
+    @property
+    def _extends(self) -> bool:
+        """Just after its start, a daemon may learn the cluster version only while it stops."""
+        return self._is_stopping and features.KEPT_LOCKS.in_cluster(self._node.cluster_version())
 
     def _awaited(self) -> int:
         """Forget the clients that are silent, and count the others."""
@@ -82,7 +86,7 @@ class LeaseExtensions:
         stops. Errors: as `StoredRecords`."""
         lease = params.lease
         stored = LEASE_RECORDS.decode(entry.value).extension
-        if self._is_stopping and params.restart_check:
+        if self._extends and params.restart_check:
             if lease not in self._granted or self._granted[lease].id != stored:
                 await self._extend(params, entry)
             self.forget(lease)
