@@ -208,17 +208,20 @@ def until_ended(
     context: Context, name: str, meanwhile: Callable[[ProgramsResult | None], None] = sleep
 ) -> ProgramsResult:
     """Wait for the end of a job, however long it runs. Errors: NotDone if no host takes it, or if
-    another run takes its place."""
+    another command stops or replaces it."""
     versions: set[int] = set()
 
     def classify(result: ProgramsResult) -> Progress:
-        jobs = (row.program for row in result.programs if row.program is not None)
+        jobs = [row.program for row in result.programs if row.program is not None]
         versions.update(job.version for job in jobs if not job.has_schedule)
         if len(versions) > 1:
             what = f"{name} was replaced or restarted by another command, which ends this run"
             raise NotDone(what, f"muster logs {name} shows both runs")
         instances = list(instances_of(result))
         states = {instance.state for _, instance in instances}
+        is_over = states <= {"done", "failed", "stopped"}
+        if is_over and "stopped" in states and not any(job.is_wanted for job in jobs):
+            raise NotDone(f"{name} was stopped by another command", f"muster start {name}")
         if states <= {"waiting"}:
             is_hopeless = instances and all(is_refused(*each) for each in instances)
             return "refused" if is_hopeless else "quiet"

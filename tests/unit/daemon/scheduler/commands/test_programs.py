@@ -457,13 +457,23 @@ def test_a_job_runs_again_when_it_is_replaced(at: Muster) -> None:
     assert at(*job).out == at(*job).out == "this is exit 0 1\n"
 
 
-def test_a_replaced_job_does_not_report_the_success_of_its_successor(
-    at: Muster, cluster: ProgramsDaemon, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(
+    ("other", "reason"),
+    [
+        ("run --name job --once --replace -d -- exit 0 1", "replaced or restarted by another"),
+        ("stop job", "stopped by another"),
+    ],
+)
+def test_a_job_that_another_command_ends_fails_its_own(
+    at: Muster, cluster: ProgramsDaemon, monkeypatch: pytest.MonkeyPatch, other: str, reason: str
 ) -> None:
     job = ("run", "--name", "job", "--once", "--replace")
-    others = [(*job, "-d", "--", "exit", "0", "1")]
+    others = [other.split()]
+    waits = []
 
     def sleep(seconds: float) -> None:
+        waits.append(seconds)
+        assert sum(waits) < 120, "it waits for ever"
         cluster.run(seconds)
         if others and "running" in at("ps", "job").out:
             assert at(*others.pop()).code == 0
@@ -471,7 +481,7 @@ def test_a_replaced_job_does_not_report_the_success_of_its_successor(
     monkeypatch.setattr("muster.scheduler.commands.waiting.time.sleep", sleep)
     outcome = at("--json", *job, "--", "exit", "3", "60")
     assert (outcome.code, others) == (1, [])
-    assert "replaced or restarted by another command" in outcome.stderr
+    assert reason in outcome.stderr
 
 
 def test_a_schedule_is_shown_with_its_next_run_and_the_hosts(at: Muster) -> None:
