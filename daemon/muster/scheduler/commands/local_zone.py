@@ -34,7 +34,7 @@ _FIXED_UTC: Final = re.compile(r"(UTC|GMT)[+-]?0+|")
 def host_zone(variable: str | None = None, *, etc: Path = Path("/etc")) -> str:
     """The name of the time zone in force. `variable`: the value of TZ, if it is set. Errors:
     UsageError if no name fits."""
-    if variable is None or variable == ":":
+    if variable is None or variable in (":", "localtime", ":localtime"):
         file = etc / "localtime"
         if not os.path.lexists(file):
             return "UTC"

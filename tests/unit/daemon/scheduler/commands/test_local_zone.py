@@ -69,7 +69,14 @@ def test_without_the_file_the_zone_is_utc_but_a_broken_one_is_refused(tmp_path):
 
 @pytest.mark.parametrize(
     ("variable", "zone"),
-    [(":Asia/Tokyo", "Asia/Tokyo"), ("", "UTC"), ("UTC0", "UTC"), (":{}/localtime", NEW_YORK)],
+    [
+        (":Asia/Tokyo", "Asia/Tokyo"),
+        ("", "UTC"),
+        ("UTC0", "UTC"),
+        (":{}/localtime", NEW_YORK),
+        ("localtime", NEW_YORK),
+        (":localtime", NEW_YORK),
+    ],
 )
 def test_the_variable_comes_first(tmp_path, variable, zone):
     (tmp_path / "localtime").write_bytes(rules(NEW_YORK))
