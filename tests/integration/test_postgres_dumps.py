@@ -267,6 +267,18 @@ def test_only_a_clean_dump_replaces_tables(dumps) -> None:
     assert sql("SELECT count(*) FROM app.invoices") == "2\n"
 
 
+def test_an_archive_of_a_newer_release_is_refused_with_its_remedy(dumps) -> None:
+    newer = b"PGDMP\x01\x63" + dumps["custom"][7:]
+    assert "pg_restore --create -f - DUMP" in load(newer, code=1)
+    assert "pg_restore" not in load(dumps["gzip"][:-9], code=1)
+
+
+def test_a_load_warns_of_tables_that_a_failover_empties(dumps) -> None:
+    assert "unlogged" not in load(dumps["only-clean"])
+    more = b"CREATE UNLOGGED TABLE app.sessions (id serial PRIMARY KEY);"
+    assert "unlogged table app.sessions" in load(before_the_end(dumps["only-clean"], more))
+
+
 def test_other_input_is_refused() -> None:
     assert "pg_dumpall" in load(subprocess.check_output(["pg_dumpall", "--roles-only"]), code=1)
     assert "no output of pg_dump" in load(b"CREATE TABLE t ();\n", code=1)

@@ -37,6 +37,11 @@ LACKS_SETTINGS: Final = (
     "pg_dump writes them only with --create or --format=custom"
 )
 
+IF_NEWER: Final = (
+    "; if a newer pg_dump than the server's wrote this dump, load the output of that release's "
+    "`pg_restore --create -f - DUMP`"
+)
+
 _MESSAGE: Final = re.compile(r"^psql:<stdin>:(\d+): ", re.MULTILINE)
 
 
@@ -83,7 +88,8 @@ def _sql_lines(stack: contextlib.ExitStack, source: int) -> Iterator[bytes]:
         yield from _sql_lines(stack, tool.process.stdout.fileno())
         code, messages = tool.wait()
         if code:
-            raise LocalError(" ".join(messages.split()) or f"{argv[0]} has failed")
+            reason = " ".join(messages.split()) or f"{argv[0]} has failed"
+            raise LocalError(reason + IF_NEWER if argv[0] == "pg_restore" else reason)
         while dump.read(BUFFER_BYTES):  # pg_restore skips the end, which may have a checksum
             pass
 

@@ -52,6 +52,11 @@ DO $$ DECLARE found text; BEGIN
     IF found IS NOT NULL THEN RAISE WARNING
         '%(owner)b owns all tables, so the row security of %% and its like does not bind it', found;
     END IF;
+    FOR found IN SELECT oid::regclass FROM pg_class WHERE (relpersistence, relkind) = ('u', 'r')
+    LOOP
+        RAISE WARNING 'each failover empties the unlogged table %%: to keep its rows, use '
+            'ALTER TABLE ... SET LOGGED', found;
+    END LOOP;
     FOR found IN SELECT evtname FROM pg_event_trigger WHERE evtowner = '"%(owner)b"'::regrole LOOP
         RAISE WARNING 'the event trigger %% lets %(owner)b run code as any user who changes this '
             'database, also as postgres: drop it if you do not need it', found;
