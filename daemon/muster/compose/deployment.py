@@ -10,7 +10,6 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from muster.client.errors import Unsupported
 from muster.compose.builds import Build, for_platform, run_build
 from muster.compose.folders import Deployed
 from muster.compose.project import load
@@ -19,14 +18,14 @@ from muster.compose.stack import Stack, stack_of
 from muster.compose.stack_file import ALWAYS
 from muster.control.cli.context import Context
 from muster.scheduler.commands.apply import PreparedProject
-from muster.scheduler.commands.emptied_folders import earlier_tasks
+from muster.scheduler.commands.emptied_folders import earlier_tasks, removed_folders
 from muster.scheduler.commands.images.engines import NotInstalled, engines, find_image
 from muster.scheduler.commands.images.local_image import LocalImage
 from muster.scheduler.commands.uploads import stored_image_entry
 from muster.scheduler.commands.waiting import call_with_retry
 from muster_protocol.control.programs import HostRow, ProgramRow
 from muster_protocol.errors import UsageError
-from muster_protocol.programs.folders import MountPoint, mounted_folders
+from muster_protocol.programs.folders import mounted_folders
 from muster_protocol.programs.images import pushed_containers, pushed_images
 from muster_protocol.programs.plans import basis_of
 from muster_protocol.programs.records import Program, Task
@@ -81,12 +80,8 @@ def _deployed_folders(context: Context, name: str, program: Program | None) -> D
     if program is not None:
         tasks = [program.task, *earlier_tasks(context, name)] if program.task.data else []
         return Deployed([mounted_folders(each) for each in tasks])
-    try:
-        left = context.requests.programs_removed_folders(name=name).folders
-    except Unsupported:  # the daemon is of an earlier release
-        return Deployed()
-    versions = [] if left is None else [{MountPoint(x, at): folder for x, at, folder in left}]
-    return Deployed(versions, is_removed=left != ())
+    left = removed_folders(context, name)
+    return Deployed([left] if left else [], is_removed=left != {})
 
 
 def _warn_of_twin(stack: Stack, rows: list[ProgramRow], context: Context) -> None:

@@ -7,7 +7,7 @@ has mounted it, and as empty otherwise.
 from __future__ import annotations
 
 import posixpath
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from muster_protocol.programs.records import Task
@@ -46,10 +46,27 @@ def mounted_folders(task: Task) -> dict[MountPoint, str]:
 def swaps(before: Task, after: Task, earlier: Iterable[Task] = ()) -> list[Swap]:
     """Where a container would find an empty directory in place of its data. `earlier`: the versions
     before `before`."""
-    old, new = mounted_folders(before), mounted_folders(after)
-    filled = {folder for task in (before, *earlier) for folder in mounted_folders(task).values()}
-    empty = {point: folder for point, folder in new.items() if folder not in filled}
+    filled = {folder for task in earlier for folder in mounted_folders(task).values()}
+    return _swaps(mounted_folders(before), before, after, filled)
+
+
+def swaps_after_removal(left: Mapping[MountPoint, str], after: Task) -> list[Swap]:
+    """The same for a removed program, of which only the folders `left` are known. They are those
+    of all its versions, so a missing mount alone may have gone long ago."""
+    new = mounted_folders(after)
+    with_empty = {point.member for point, folder in new.items() if folder not in left.values()}
+    return [each for each in _swaps(left, Task(), after, set()) if each.point.member in with_empty]
+
+
+def _swaps(
+    old: Mapping[MountPoint, str], before: Task, after: Task, filled: set[str]
+) -> list[Swap]:
+    new = mounted_folders(after)
+    empty = {
+        point: folder for point, folder in new.items() if folder not in {*filled, *old.values()}
+    }
     members_before, members_after = dict(_containers(before)), dict(_containers(after))
+    known = {*members_before, *(point.member for point in old)}
     found = [
         Swap(point, source, folder)
         for point, folder in empty.items()
@@ -63,7 +80,7 @@ def swaps(before: Task, after: Task, earlier: Iterable[Task] = ()) -> list[Swap]
             if not _other_source(member, point):
                 found.append(Swap(point, folder, ""))
         else:  # it may have got another name
-            heirs = [each for each in empty if each.member not in members_before]
+            heirs = [each for each in empty if each.member not in known]
             heirs.sort(key=lambda each: each.target != point.target)
             found += [Swap(heir, folder, empty[heir]) for heir in heirs[:1]]
     return found

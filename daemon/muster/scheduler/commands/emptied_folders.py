@@ -12,7 +12,13 @@ from muster.control.cli.parser import Misused
 from muster.scheduler.commands.waiting import call_with_retry
 from muster_protocol.control.programs import PutResult
 from muster_protocol.errors import UsageError
-from muster_protocol.programs.folders import Swap, mounted_folders, swaps
+from muster_protocol.programs.folders import (
+    MountPoint,
+    Swap,
+    mounted_folders,
+    swaps,
+    swaps_after_removal,
+)
 from muster_protocol.programs.records import Task
 
 
@@ -25,6 +31,15 @@ def earlier_tasks(context: Context, name: str) -> list[Task]:
     return [each.program.task for each in reversed(history.declarations)]
 
 
+def removed_folders(context: Context, name: str) -> dict[MountPoint, str] | None:
+    """Those that a removed program has left. None if an earlier release has not recorded them."""
+    try:
+        left = context.requests.programs_removed_folders(name=name).folders
+    except Unsupported:  # the daemon is of an earlier release
+        return {}
+    return None if left is None else {MountPoint(x, at): folder for x, at, folder in left}
+
+
 def check_folders(context: Context, steps: Sequence[PutResult], *, is_allowed: bool) -> None:
     """Errors: UsageError if a step swaps a folder and that is not allowed, or the reverse."""
     lines = []
@@ -34,6 +49,9 @@ def check_folders(context: Context, steps: Sequence[PutResult], *, is_allowed: b
             if swaps(before, after):
                 found = swaps(before, after, earlier_tasks(context, step.name))
                 lines += [_described(step.name, swap, before, after) for swap in found]
+        elif step.after is not None and (after := step.after.task).members and after.data:
+            found = swaps_after_removal(removed_folders(context, step.name) or {}, after)
+            lines += [_described(step.name, swap, None, after) for swap in found]
     if is_allowed and not lines:
         raise UsageError("--allow-empty has no effect: no container gets an empty folder")
     if lines and not is_allowed:
@@ -46,10 +64,12 @@ def check_folders(context: Context, steps: Sequence[PutResult], *, is_allowed: b
         context.terminal.note(line)
 
 
-def _described(name: str, swap: Swap, before: Task, after: Task) -> str:
+def _described(name: str, swap: Swap, before: Task | None, after: Task) -> str:
+    """`before`: None after a removal."""
     who = posixpath.join(name, swap.point.member).rstrip("/")
-    is_folder = swap.old in mounted_folders(before).values()
-    old = posixpath.normpath(posixpath.join(before.data, swap.old)) if is_folder else swap.old
+    old = swap.old
+    if before is None or old in mounted_folders(before).values():
+        old = posixpath.normpath(posixpath.join((before or after).data, old))
     new = "no folder of the volume"
     if swap.new:
         new = f"the new, empty folder {posixpath.normpath(posixpath.join(after.data, swap.new))}"

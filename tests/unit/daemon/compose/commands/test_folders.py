@@ -125,6 +125,26 @@ def test_a_removed_project_finds_its_folders(shop):
     assert shop.paths() == before
 
 
+@pytest.mark.parametrize("service", ["db", "pg"])
+def test_a_new_key_needs_consent_after_a_removal_too(shop, service):
+    shop.apply(CI, {"db": ["db:/data"], "cache": ["/cache"]}, "db: ")
+    shop.remove(cluster_version=8)
+    renamed = (CI, {service: ["new:/data"]}, "new: ")
+    assert "in place of /srv/shop/db" in shop.apply(*renamed, code=2)
+    remedy = (CI, {service: ["new:/data"]}, "new: {name: db}")
+    assert "has no effect" in shop.apply(*remedy, "--allow-empty", code=2)
+    shop.apply(*renamed, "--allow-empty")
+    shop.apply(*renamed)
+
+
+def test_a_removed_project_returns_as_it_was_without_consent(shop):
+    shop.apply(CI, {"db": ["db:/data", "/cache"], "web": ["/uploads"]}, "db: ")
+    last = (CI, {"db": ["new:/data"]}, "new: ")
+    shop.apply(*last, "--allow-empty")
+    shop.remove(cluster_version=8)
+    shop.apply(*last)
+
+
 def test_volumes_share_a_folder_exactly_if_they_share_their_name(shop):
     volumes = "va: {name: vb}, vb: , vc: {name: vb}, vd: {name: shop_vb}, "
     volumes += "ve: {name: vf}, vf: {name: ve}"
