@@ -101,7 +101,7 @@ def _deploy(name: str, args: argparse.Namespace, context: Context) -> int:
     fields = declared(name, args, context)  # this may read a secret from the input
     refuse_input(context)
     warn_of_zone(name, args, context)
-    is_checked = args.replace and args.image and args.data
+    is_checked = args.replace and args.image
     plan = [put(context, replace=True, dry_run=True, **fields)] if is_checked else []
     check_folders(context, plan, is_allowed=args.allow_empty)
     return _declare(args, context, with_pull(fields) if args.pull else fields)

@@ -208,6 +208,8 @@ def test_run_replace_needs_that_consent_too(shop):
 
     assert [run("a"), run("b"), shop.stored().number] == [0, 2, 1]
     assert [run("a", "--allow-empty"), run("b", "--allow-empty"), run("a")] == [2, 0, 0]
+    forgetful = *shop.socket, "run", "--name", "shop", "--image", "a", "--replace", "--detach"
+    assert [muster(*forgetful).code, muster(*forgetful, "--allow-empty").code] == [2, 0]
 
 
 def test_a_checkout_under_another_name_is_told_that_it_starts_empty(shop):
