@@ -148,3 +148,10 @@ async def test_a_daemon_that_stops_before_it_knows_the_version_keeps_the_markers
             await new.extensions.prepare_restart()
         await new.extensions.end_earlier()
         assert os.listdir(tmp_path) == [marker.name]
+
+
+async def test_a_marker_that_a_power_cut_has_damaged_is_removed(autojump_clock, tmp_path):
+    async with two_runs(tmp_path) as (_, new):
+        (tmp_path / "restart-1").write_bytes(bytes(32))
+        await new.extensions.end_earlier()
+    assert os.listdir(tmp_path) == []

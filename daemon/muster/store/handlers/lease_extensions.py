@@ -177,7 +177,8 @@ class LeaseExtensions:
 def _remove(marker: Path) -> tuple[str, bool]:
     """Returns the id of its extension, and whether a client still relies on it. Errors: OSError."""
     with marker.open(errors="replace") as file:
-        id_ = file.read()
+        text = file.read()
+        id_ = text if text.isalnum() else ""  # a power cut can leave zeros
         marker.with_name(f"{REMOVED_PREFIX}{id_}").touch()
         marker.unlink()
         try:
