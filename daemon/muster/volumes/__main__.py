@@ -21,7 +21,7 @@ from muster.volumes.messages import (
     next_order,
     reason,
 )
-from muster_protocol.errors import MusterError
+from muster_protocol.errors import MusterError, RemoteError
 
 
 def main(kind: str, path: str, descriptor: str = "-1") -> None:
@@ -53,7 +53,7 @@ def main(kind: str, path: str, descriptor: str = "-1") -> None:
             case "tend":
                 tend(directory, begin, send_report)
     except (MusterError, OSError) as error:
-        send_report(Report(why_not=reason(error)))
+        send_report(Report(why_not=reason(error), is_remote=isinstance(error, RemoteError)))
     except Exception as error:  # a fault of muster must not end the snapshots unnoticed
         send_report(Report(why_not=f"its process has crashed: {error!r:.200}", is_lasting=True))
         raise

@@ -135,6 +135,8 @@ class Report(msgspec.Struct, frozen=True, omit_defaults=True):
     why_not: str = ""
     is_lasting: bool = False
     """`why_not` is about the files or the other host's disk, and no failure of the connection."""
+    is_remote: bool = False
+    """`why_not` is about the other host or the connection, and says nothing about this disk."""
     verified: float = 0.0
     """When the replica was last found equal to its source; 0 if never."""
     repairs: int = 0

@@ -142,7 +142,8 @@ class Sender:
         if error.reason == Code.REPLICA_CHANGED:  # the next connection repairs it
             self._count_repair(str(error))
         is_lasting = error.reason not in (Code.REPLICA_CHANGED, Code.OTHER_DIRECTORIES)
-        self._on_report(replace(self._latest, why_not=str(error), is_lasting=is_lasting))
+        report = replace(self._latest, why_not=str(error), is_lasting=is_lasting, is_remote=True)
+        self._on_report(report)
 
     def _next_order(self, orders: int) -> TakeSnapshot | None:
         """Scrub until the worker wants a snapshot. None: it or the connection has ended."""

@@ -747,6 +747,9 @@ class Origin(Record, frozen=True, kw_only=True):
     """As in `InstanceEnd`. `DataRules.max_loss_s` is judged by this rather than by `until`."""
     imported_wall: Wall = 0.0
     """`use_wall` of the newest import. The data that it has replaced are no loss."""
+    parted: tuple[tuple[VolumeVersion, Wall], ...] = ()
+    """The first marks of the pairs in `lost`, each with the time at which those data were current.
+    It is stored from the same cluster version on as `imported_wall`."""
 
     @property
     def has_loss(self) -> bool:

@@ -61,13 +61,26 @@ def best_target(
     choices: Sequence[Choice], volumes: Mapping[NodeId, HostData | None], former: HandOver | None
 ) -> Choice | None:
     """Of the hosts that can run the program: the one that gets its data already, or else the one
-    that lacks the least."""
+    that lacks the least. They take turns while a volume fails to leave a failed disk."""
+    able = [each for each in choices if not each.why_not]
+    if former is not None and _has_rescue_failed(former, volumes.get(former.node)):
+        (tried,) = former.order.to
+        return min(able, key=lambda each: (each.node <= tried, each.node), default=None)
 
     def rank(choice: Choice) -> tuple[object, ...]:
         volume = volumes.get(choice.node) or HostData("")
         return former is not None and choice.node in former.order.to, volume.mark
 
-    return max((each for each in choices if not each.why_not), key=rank, default=None)
+    return max(able, key=rank, default=None)
+
+
+def _has_rescue_failed(former: HandOver, report: HostData | None) -> bool:
+    """Whether the sender's disk has failed, and so has its attempt to follow this order."""
+    if report is None or not report.disk_error:
+        return False
+    return [(each.node, bool(each.why_not)) for each in report.replicas] == [
+        (node, True) for node in former.order.to
+    ]
 
 
 def progress(report: HostData | None, target: Choice) -> Reason:

@@ -221,8 +221,6 @@ def _as_chosen(
         return DataChoice(why_not=say(Code.AWAITS_CHOSEN_HOST, host=rules.use))
     data = known.found[node]
     origin = _begin(data.mark if data is not None else NO_MARK, (node,), ended, known)
-    if is_lost(origin.base, ended.lost):  # it has gone on beside the data that it replaces
-        origin = replace(origin, wall=min(origin.wall, ended.wall or origin.wall))
     # Imported files have no mark. After a failure of the last host, its loss is real.
     has_failed = allocation.ended is not None and code_of(allocation.ended.reason) in _FAILOVERS
     if data is not None and data.mark == NO_MARK and not has_failed and known.notes_imports:
@@ -246,7 +244,7 @@ def _as_kept(gated: Origin, epoch: int, known: KnownData) -> DataChoice:
     ranks = {
         node: data.rank
         for node, data in known.found.items()
-        if data is not None and gated.base <= data.mark <= final
+        if data is not None and not data.is_unreadable and gated.base <= data.mark <= final
     }
     if not ranks:
         return DataChoice(why_not=say(Code.AWAITS_SNAPSHOT, hosts=known.names(gated.kept_on)))
@@ -278,11 +276,16 @@ def _begin(
         until = known.wall
         ended = replace(ended, node="", likely_until=0.0)
     is_newest = base == before
+    if is_lost(base, lost) and not is_newest:  # it has gone on beside the data that it replaces
+        wall = min(wall, _parted_wall(base, ended) or wall)
     if base > ended.before:  # nobody knows which older data are a part of these
         lost = _with(lost, NO_MARK, VolumeVersion(base.term))
     # A host that comes later may have newer data, or those of a program that was removed.
     if not is_newest or base == NO_MARK or _is_restored(base, ended, known):
         lost = _with(lost, base, VolumeVersion(known.revision, LIVE))
+    walls = dict(ended.parted)
+    walls[base] = min(wall, walls.get(base, wall))
+    parted = {low: walls[low] for low, _ in lost if walls.get(low) and known.notes_imports}
     return Origin(
         base=base,
         wall=wall,
@@ -294,7 +297,14 @@ def _begin(
         imported_wall=ended.imported_wall,
         cluster=known.cluster,
         likely_until=0.0 if is_newest else ended.likely_until,
+        parted=tuple(parted.items()),
     )
+
+
+def _parted_wall(mark: VolumeVersion, ended: Origin) -> float:
+    """Until when a volume with this lost mark was the same as the newest data; 0 if unknown."""
+    lows = {low for low, high in ended.lost if low < mark <= high}
+    return min((wall for low, wall in ended.parted if low in lows), default=ended.wall)
 
 
 def _why_wait(rules: DataRules, origin: Origin, known: KnownData, nodes: Collection[NodeId]) -> str:

@@ -34,6 +34,8 @@ class FailedDisks:
         self._clock = clock
         self._errors: dict[str, str] = {}
         self._unreadable: set[str] = set()
+        self.failed_rescues = collections.Counter[str]()
+        """How often a volume could not be sent since its disk has failed, to whichever host."""
         self._threads = collections.defaultdict[str, trio.CapacityLimiter](
             lambda: trio.CapacityLimiter(1)
         )
@@ -51,6 +53,7 @@ class FailedDisks:
             )
         if not self.error(name):
             self._unreadable.discard(name)
+            self.failed_rescues.pop(name, None)
 
     def give_up(self, name: str) -> None:
         """Note that this volume cannot be sent from its failed disk."""

@@ -133,8 +133,8 @@ class Replicator:
         self._changed = trio.Event()
         self._has_ended = False
         self._ended_wall = math.inf
-        self.connections = 0
-        """How often another host has taken a connection."""
+        self.may_be_at_fault = False
+        """Whether this host's disk can be the cause if `hand_over` has just failed."""
         self._data = data
         self._directory = ""
         self._begin = Begin()
@@ -260,10 +260,10 @@ class Replicator:
     async def _send(self, node: NodeId) -> bool:
         """Send snapshots over one connection. Returns False if another one is worth a try."""
         stream, connection = await self._connect(node, self._data.name)
+        self.may_be_at_fault = connection is not None
         if connection is None:
             self._apply_report(node, Report(why_not=stream.why_not))
             return self._has_ended
-        self.connections += 1
         begin = replace(self._begin, lost=self._order.lost, key=stream.key)
         try:
             async with started("send", self._directory, begin, connection) as process:
@@ -342,6 +342,8 @@ class Replicator:
         """Report what this host has, and what that node has got."""
         previous = self._replicas.get(node, SentReplica(node))
         data = self._data
+        if report.is_remote:
+            self.may_be_at_fault = False
         if report.why_not:
             self._replicas[node] = replace(previous, why_not=report.why_not)
             # A program that is asked to stop is thawed, and that ends its snapshot.

@@ -76,7 +76,7 @@ RETAIN_TIMEOUT_S: Final = 60.0
 
 RESCUE_ATTEMPTS: Final = 5
 """How often a host tries to send a volume from a failed disk, before a replica may replace it. An
-attempt without a connection says nothing about the disk, and does not count."""
+attempt that fails because of the other host says nothing about the disk, and does not count."""
 
 
 class Volumes:
@@ -438,11 +438,11 @@ class Volumes:
             except LocalError as error:
                 update(replace(data, problem=str(error)))
             else:
-                earlier = 0
                 while not await replicator.hand_over(directory, begin):
-                    if not (has_failed := self._disks.error(check.name)):
-                        earlier = replicator.connections
-                    elif replicator.connections - earlier >= RESCUE_ATTEMPTS:
+                    has_failed = self._disks.error(check.name)
+                    if has_failed and replicator.may_be_at_fault:
+                        self._disks.failed_rescues[check.name] += 1
+                    if self._disks.failed_rescues[check.name] >= RESCUE_ATTEMPTS:
                         self._disks.give_up(check.name)
                         self._publish()
                     await self._clock.sleep(BACKOFF.first_s if has_failed else BACKOFF.max_s)

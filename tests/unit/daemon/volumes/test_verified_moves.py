@@ -468,7 +468,7 @@ def test_a_pause_that_is_too_long_names_its_file(here, connection, monkeypatch):
     monkeypatch.setattr(snapshot, "mapped", lambda _, **__: {(here / "table").stat().st_ino})
     (here / "other").touch()
     report = connection.snapshot()
-    assert report.is_lasting
+    assert (report.is_lasting, report.is_remote) == (True, False)
     assert f"{here}/table" in report.why_not
 
 
@@ -492,7 +492,7 @@ def test_only_the_top_directory_may_belong_to_root(here, there):
         assert not connection.snapshot().why_not
         (here / "by-root").touch()
         report = connection.snapshot()
-    assert report.is_lasting
+    assert (report.is_lasting, report.is_remote) == (True, True)
     assert f"user root, who owns {there}/by-root: chown it to daemon" in report.why_not
 
 

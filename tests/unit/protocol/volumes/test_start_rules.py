@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from muster_protocol.programs.exchange import HostData, SentReplica
+from muster_protocol.programs.exchange import DataOrder, HostData, SentReplica
 from muster_protocol.programs.reasons import Code
 from muster_protocol.programs.records import (
     LIVE,
@@ -23,6 +23,7 @@ from muster_protocol.programs.records import (
     VolumeVersion,
 )
 from muster_protocol.programs.wording import say
+from muster_protocol.scheduler.hand_over import HandOver, best_target
 from muster_protocol.scheduler.placement import Choice
 from muster_protocol.scheduler.receivers import Receivers
 from muster_protocol.scheduler.replicas import UNVERIFIED, Replicas
@@ -258,6 +259,39 @@ def test_the_loss_by_a_diverged_volume_begins_where_the_two_have_parted() -> Non
     allocation = ended(12, B, lost=lost, wall=WALL - 60)
     facts = known({A: has(9, wall=WALL - 10), B: has(12)}, newest=NewestReplica(term=12, seen=WALL))
     assert outcome(choose(DataRules(use="a", use_wall=WALL), allocation, facts)) == "a 55"
+
+
+def test_later_starts_remember_where_two_volumes_have_parted() -> None:
+    def start(rules: DataRules, epoch: int, origin: Origin, found: Any) -> Origin:
+        allocation = replace(ended(epoch, B), origin=origin)
+        facts = known(found, newest=NewestReplica(term=epoch, seen=WALL), notes_imports=True)
+        return choose(rules, allocation, replace(facts, revision=epoch + 2)).origin
+
+    origin = start(RULES, 3, Origin(cluster=CLUSTER), {C: has(3, 1, wall=WALL - 100)})
+    origin = start(RULES, 9, origin, {C: has(9, 10, wall=WALL - 60)})
+    origin = start(RULES, 12, origin, {B: has(12, wall=WALL - 8)})
+    found = {A: has(9, wall=WALL - 10), B: has(15)}
+    origin = start(DataRules(use="a", use_wall=WALL), 15, origin, found)
+    assert origin.wall == WALL - 60
+    origin = start(RULES, 18, origin, {A: has(18)})
+    assert start(DataRules(use="b", use_wall=WALL + 1), 21, origin, found).wall == WALL - 60
+
+
+def test_a_rollback_does_not_wait_for_a_snapshot_that_cannot_leave_its_disk() -> None:
+    facts = known({A: has(12), B: UNREADABLE, C: has(9, 10)}, is_gated=True)
+    assert choose(RULES, ended(12, base=VolumeVersion(9, 10)), facts).nodes == (C,)
+
+
+def test_a_rescue_tries_all_hosts_in_turn() -> None:
+    choices = [Choice(node, node[0], "", 0.0) for node in (B, C)]
+    for target, other in (choices, choices[::-1]):
+        trying = replace(READ_ONLY, replicas=(SentReplica(target.node),))
+        failed = replace(READ_ONLY, replicas=(SentReplica(target.node, why_not="it is full"),))
+        former = HandOver(A, DataOrder((target.node,)))
+        assert best_target(choices, {A: trying}, former) == target
+        assert best_target(choices, {A: failed}, former) == other
+        assert best_target([target], {A: failed}, former) == target
+        assert best_target(choices, {A: failed}, HandOver(A, DataOrder((other.node,)))) == other
 
 
 @pytest.mark.parametrize(("max_loss_s", "nodes"), [(600.0, (C,)), (20.0, ())])

@@ -266,6 +266,28 @@ async def test_a_failed_disk_is_not_given_up_while_the_other_host_is_unreachable
     await until(lambda: host.reported["wiki"].is_unreadable)
 
 
+async def test_only_its_own_failures_count_against_a_failed_disk(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """They add up, although the leader names another receiver after each."""
+    monkeypatch.setattr(volumes, "BACKOFF", ExponentialBackoff(0.01, 0.01))
+    monkeypatch.setattr(volumes, "RESCUE_ATTEMPTS", 2)
+    monkeypatch.setattr(failed_disks, "_why_unwritable", lambda *_: "Read-only file system")
+    check = CheckProgram("wiki", 1, host.task, send=DataOrder(to=(A,)))
+    await host.volumes.inspect(check)
+    host.answers(send={"why_not": "No space left on device", "is_remote": True})
+    host.volumes.send([check], host.nursery)
+    await until(lambda: host.requests > volumes.RESCUE_ATTEMPTS)
+    assert not host.reported["wiki"].is_unreadable
+    host.volumes.send([], host.nursery)
+    monkeypatch.setattr(volumes, "BACKOFF", ExponentialBackoff(3_600.0, 3_600.0))
+    host.answers(send={"why_not": "Input/output error"})
+    host.volumes.send([replace(check, send=DataOrder(to=(B,)))], host.nursery)
+    await until(lambda: host.volumes._disks.failed_rescues["wiki"] == 1)
+    host.volumes.send([check], host.nursery)
+    await until(lambda: host.reported["wiki"].is_unreadable)
+
+
 async def test_the_leader_learns_why_a_host_gets_no_snapshots(host: Host) -> None:
     host.why_not = "its muster-worker is older: restart it"
 
