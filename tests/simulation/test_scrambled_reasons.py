@@ -22,7 +22,7 @@ SIMULATIONS = {
     "data": (volumes_swarm.VolumesRun, volumes_swarm.generate_options),
     "rollouts": (rollouts_swarm.RolloutsRun, rollouts_swarm.generate_options),
 }
-SEEDS = {"programs": (2, 6, 8), "data": (2, 3, 8), "rollouts": (1, 3, 4)}
+SEEDS = {"programs": (2, 6, 8), "data": (2, 4, 8), "rollouts": (1, 3, 4)}
 """These runs have failovers, expired leases, schedules, fencing, copies and rollbacks."""
 TEXTS = [re.sub("{.*?}", "x", sentence) for sentence in wording.SENTENCES.values()]
 SCRAMBLED = dict(zip(wording.SENTENCES, TEXTS[7:] + TEXTS[:7], strict=True))

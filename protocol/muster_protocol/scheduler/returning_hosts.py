@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Iterator
-from typing import Final
+from typing import Final, NamedTuple
 
 from muster_protocol.base.wire.keepers import CensusQuery, CensusReport, KeeperQuery
 from muster_protocol.programs.reasons import Code, code_of
@@ -42,6 +42,17 @@ PROBE_INTERVAL_S: Final = 0.5
 REPLY_LASTS_S: Final = 2.0
 """Shorter than the fastest failover, so the last reply of a dead host never delays one."""
 
+LEASE_PROVEN_AFTER_S: Final = 2.0
+"""After an outage of the network, the last renewal of an ended session may still arrive. Within
+this time, its worker asks for a new one."""
+
+
+class _Lease(NamedTuple):
+    """`opened`: the store's revision. `heard_at`: when this leader first knew of it."""
+
+    opened: int
+    heard_at: float
+
 
 class ReturningHosts:
     """What one leader knows about them, in one term."""
@@ -52,10 +63,11 @@ class ReturningHosts:
         self._now = now
         self._first_revision: int | None = None
         """The store's revision at the first decision of this term."""
-        self._oldest_lease = math.inf
+        self._leases: dict[str, _Lease] = {}
+        """The sessions that renew with this leader, unless their host asks for a new one."""
         self.newest_lease = 0
-        """Of the sessions that renew with this leader: the revisions at which these were opened."""
-        self._opening: set[str] = set()
+        """The revision at which the newest of them was opened."""
+        self._opening: set[NodeId] = set()
         self._clones: set[str] = set()
         """The nodes for which a clone answers. It does not have the newest data."""
         self._watched: dict[NodeId, None] = {}
@@ -74,15 +86,19 @@ class ReturningHosts:
             self._first_revision = stored.revision
         sessions = self._survey.sessions
         workers = self._survey.open_workers(stored)
-        opened = [stored.sessions[session].created for session in workers]
-        self._oldest_lease = min(opened, default=math.inf)
-        self.newest_lease = max(opened, default=0)
         present = {worker.node for worker in workers.values()}
-        self._opening = {
+        asking = {
             worker.node
             for session, worker in sessions.workers.items()
-            if worker.renew.is_new and sessions.may_answer(session) and worker.node not in present
+            if worker.renew.is_new and sessions.may_answer(session)
         }
+        self._opening = asking - present
+        self._leases = {
+            session: self._leases.get(session) or _Lease(stored.sessions[session].created, now)
+            for session, worker in workers.items()
+            if worker.node not in asking
+        }
+        self.newest_lease = max((each.opened for each in self._leases.values()), default=0)
         self._clones = {worker.node for worker in sessions.workers.values() if worker.renew.is_copy}
         self._watched = {}
         awaited_since: dict[str, float] = {}
@@ -120,11 +136,13 @@ class ReturningHosts:
         if allocation.node in self._opening and 0 <= wall - ended.wall < INSTANCE_WAIT_S:
             return True
         is_new_leader = self._now < self._began + INSTANCE_WAIT_S
-        return is_new_leader and not self.has_lease_since(self._first_revision or 0)
+        return is_new_leader and not self.has_lease_since(self._first_revision or 0, for_s=0.0)
 
-    def has_lease_since(self, revision: int) -> bool:
-        """Whether some host has held its lease ever since the store had this revision."""
-        return self._oldest_lease <= revision
+    def has_lease_since(self, revision: int, *, for_s: float = LEASE_PROVEN_AFTER_S) -> bool:
+        """Whether some host has held its lease ever since the store had this revision. `for_s`: how
+        long this leader must have known that lease."""
+        known = (each for each in self._leases.values() if self._now >= each.heard_at + for_s)
+        return any(each.opened <= revision for each in known)
 
     # --- probes -------------------------------------------------------------------------------
 
