@@ -279,6 +279,11 @@ def test_a_load_warns_of_tables_that_a_failover_empties(dumps) -> None:
     assert "unlogged table app.sessions" in load(before_the_end(dumps["only-clean"], more))
 
 
+def test_a_load_warns_if_the_old_database_was_frozen(dumps) -> None:
+    more = b"ALTER DATABASE old SET default_transaction_read_only TO 'on';"
+    assert "default_transaction_read_only=on" in load(before_the_end(dumps["only-clean"], more))
+
+
 def test_other_input_is_refused() -> None:
     assert "pg_dumpall" in load(subprocess.check_output(["pg_dumpall", "--roles-only"]), code=1)
     assert "no output of pg_dump" in load(b"CREATE TABLE t ();\n", code=1)

@@ -57,6 +57,13 @@ DO $$ DECLARE found text; BEGIN
         RAISE WARNING 'each failover empties the unlogged table %%: to keep its rows, use '
             'ALTER TABLE ... SET LOGGED', found;
     END LOOP;
+    FOR found IN SELECT setting FROM pg_db_role_setting, unnest(setconfig) setting, pg_database d
+        WHERE setdatabase = d.oid AND datname = current_database()
+        AND setting ~ '^(default_transaction_read_only=(?!off|false)|role=)'
+    LOOP
+        RAISE WARNING 'the setting %% of the old database may keep the application from writing: '
+            'see ALTER DATABASE ... RESET', found;
+    END LOOP;
     FOR found IN SELECT evtname FROM pg_event_trigger WHERE evtowner = '"%(owner)b"'::regrole LOOP
         RAISE WARNING 'the event trigger %% lets %(owner)b run code as any user who changes this '
             'database, also as postgres: drop it if you do not need it', found;
