@@ -94,7 +94,7 @@ LIFE_CYCLE = Feature("sizes, expiry, export and migration of agents; removals th
 KEEPERS = Feature("keepers, `muster failover pause`, and a time in `cluster.failover`", 7, 7)
 
 KEEPER_STAMPS = Feature("`--max-loss` does not count the time of a power cut", 8)
-IMPORTS = Feature("`muster data import` reports no lost writes", 8)
+IMPORTS = Feature("exact reports of lost writes after `muster data import` and `use`", 8)
 CLONES = Feature("a clone of a host does not spare the original its fencing", 8, 8)
 FORMER_WORKERS = Feature("a recovered cluster remembers old workers when its leader changes", 8)
 KEPT_LOCKS = Feature("locks outlast a planned restart of their daemon", 8, control_minor=8)
