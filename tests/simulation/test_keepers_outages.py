@@ -453,5 +453,10 @@ async def test_a_recovered_cluster_waits_for_the_workers_that_its_keeper_hears()
         await ask(survivor, "programs.resume")
         await trio.sleep(LONG_S)
         assert [site.on(sim.name) for sim in site.nodes] == [[], *([sim] for sim in others)]
+        nodes = [sim.me for sim in others]
         await site.cluster.power_off(*others)
+        await trio.sleep(LONG_S)
+        assert not site.epochs(), "this host cannot tell their death from its own isolation"
+        for node in nodes:
+            await ask(survivor, "hosts.confirm", node=node)
         await site.cluster.until(lambda: len(site.epochs()) == 3)
