@@ -340,9 +340,16 @@ class Volumes:
         """A connection to another host's worker."""
         send, receive = trio.open_memory_channel[Connected](1)
         self._awaited_streams[node, name] = send
-        if self._request_stream(DataStreamWanted(node, name)):
-            with self._clock.move_on_after(CONNECT_TIMEOUT_S):
-                return await receive.receive()
+        try:
+            if self._request_stream(DataStreamWanted(node, name)):
+                with self._clock.move_on_after(CONNECT_TIMEOUT_S):
+                    return await receive.receive()
+        finally:  # a connection that comes after a cancellation has to be closed
+            if self._awaited_streams.get((node, name)) is send:
+                del self._awaited_streams[node, name]
+            with contextlib.suppress(trio.WouldBlock):
+                if (late := receive.receive_nowait()[1]) is not None:
+                    late.close()
         return DataStream(node, name, why_not="musterd does not answer on this host"), None
 
     async def take_connection(self, frames: Frames) -> None:
