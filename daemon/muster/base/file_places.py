@@ -6,7 +6,7 @@ A clone has all the contents of its original, so no content can tell them apart.
 - After a reboot, the file has its inode number, and the machine has its hardware. A hypervisor
   gives a clone another UUID and other MAC addresses, so that the two can share a network.
 
-What cannot be read counts as different. Callers then wait for other proof.
+An unreadable value counts as different. Callers then wait for other proof.
 """
 
 from __future__ import annotations

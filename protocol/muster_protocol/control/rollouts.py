@@ -54,7 +54,7 @@ class HistoryResult(Result, frozen=True, kw_only=True):
 
 
 class RemovedFoldersResult(Result, frozen=True, kw_only=True):
-    """What a removed program has left on its hosts. `folders`: each with a member, the path in its
+    """The data of a removed program on its hosts. `folders`: each with a member, the path in its
     container, and the folder of the volume that it has mounted there. None: it has left a volume,
     but an earlier release has not noted its folders."""
 

@@ -98,7 +98,7 @@ def _containers(task: Task) -> Iterator[tuple[str, Task]]:
 
 
 def _other_source(container: Task | None, point: MountPoint) -> str:
-    """What fills this path from outside the volume; "" if nothing does."""
+    """The source that fills this path from outside the volume, or ""."""
     if container is None:
         return ""
     if any(is_in(file.path, point.target) for file in container.files):

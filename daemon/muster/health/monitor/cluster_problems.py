@@ -145,7 +145,7 @@ def why_no_quorum(node: HealthContext) -> Problem | None:
 
 
 def _of_minority(node: HealthContext) -> tuple[str, str]:
-    """Who has lost the quorum, and how to get it back."""
+    """The hosts without a quorum, and the remedy."""
     verdict = node.verdict()
     here = sorted([node.name, *(member.name for member in node.others())])
     has = "have" if len(here) > 1 else "has"

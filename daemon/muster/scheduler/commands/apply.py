@@ -87,7 +87,7 @@ def arguments(parser: Parser) -> None:
 
 
 class PreparedProject(NamedTuple):
-    """What the table of a compose project refers to. `built`: its new images by name. `basis`: the
+    """The inputs of a compose project's table. `built`: its new images by name. `basis`: the
     program from which it has taken images and folders."""
 
     built: Mapping[str, LocalImage]

@@ -135,7 +135,7 @@ class DeclarationHandlers(LeaderHandlers):
             after = _stopped(before, after, has_new_files) if params.stays_stopped else after
             self._check_hosts(after, before)
             result = _put_result(name, versions, after, has_new_files=has_new_files)
-            # What changes nothing is never stale: several hosts may apply one file at once.
+            # An empty change is never stale: several hosts may apply one file at once.
             check_basis(name, params.expected if after != before else None, before)
             declaration = None
             if before is None or result.changes:

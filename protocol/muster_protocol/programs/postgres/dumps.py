@@ -78,7 +78,7 @@ _AS_EXTENSION_OWNER: Final = (
     b"SET ROLE %(owner)b; END IF; END $$; %(statement)b "
     b"SET ROLE NONE; ALTER ROLE %(owner)b SUPERUSER; SET ROLE %(owner)b;\n"
 )
-"""Who owns an untrusted extension may call its functions, such as those that read files. A
+"""An untrusted extension's owner may call its functions, such as those that read files. A
 superuser would also own the C functions of a trusted one."""
 
 _KEEP_SYNCHRONOUS: Final = (
