@@ -7,10 +7,12 @@ import os
 import re
 import sys
 from collections.abc import Collection
+from shlex import quote
 from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
+from muster.control.cli.parser import Misused
 from muster_protocol.errors import UsageError
 from muster_protocol.programs.records import AgentCode
 from muster_protocol.text import NotUtf8, decode_text
@@ -116,13 +118,35 @@ def packed(
     """The code in this file or directory, and where its agent is. `files`: only these. `is_newer`:
     as for `parsed`. Errors: UsageError."""
     is_file = os.path.isfile(path)
+    is_named = bool(module or kind)
     module = module or (name_of(path) if is_file else MAIN)
     files = files or _files_of(path)
     source = next((file for file in _sources(module) if file in files), None)
     if source == f"{module}.py":
         check_name(module)
     keyed = source is not None and _is_keyed(parsed(files[source], is_newer=is_newer), module, kind)
-    return AgentCode(module=module, kind=kind, python=python, keyed=keyed), zipped(path, files)
+    code = zipped(path, files)
+    if not (is_named or is_newer):
+        refuse_script(path, files)
+    return AgentCode(module=module, kind=kind, python=python, keyed=keyed), code
+
+
+def refuse_script(path: str, files: Collection[str] = ()) -> None:
+    """Keep a script from the hosts, whose import would run it. `files`: those of a directory.
+    Errors: UsageError if this file, or the `agent.py` of this directory, plainly has no agent."""
+    from muster.agents.commands.plain_scripts import may_have_agent
+
+    is_file = os.path.isfile(path)
+    file = path if is_file else os.path.join(path, f"{MAIN}.py")
+    modules = [] if is_file else [name.partition("/")[0].removesuffix(".py") for name in files]
+    is_imported = os.path.isfile(file) and f"{MAIN}/__init__.py" not in files
+    if is_imported and not may_have_agent(parsed(file), modules):
+        raise Misused(
+            f"{file} defines no agent, and is not executable with a #! line; nothing has run",
+            "--deps sends a script to the hosts, and runs it. If they have the file already: "
+            f"-- python3 {quote(os.path.abspath(file))}. For an agent that is defined elsewhere, "
+            "use --module",
+        )
 
 
 def _files_of(path: str, without: Collection[str] = ()) -> dict[str, str]:

@@ -143,6 +143,8 @@ def _take_late_options(args: argparse.Namespace, context: Context) -> None:
     parser.parse_args(late, args)
     context.take(args)
     if args.command:
+        if not args.module and file.endswith(".py"):
+            packing.refuse_script(file)
         raise Misused(f"an agent takes no arguments: {args.command[0]}", "give them to its actions")
     args.command = [file]
 

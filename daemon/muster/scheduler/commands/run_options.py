@@ -34,7 +34,7 @@ def add_options(parser: Parser) -> None:
         "command",
         nargs="...",
         metavar="COMMAND",
-        help="the command with its arguments, which runs without a shell; or, without --, the "
+        help="the command with its arguments, which runs without a shell; or the "
         "file or directory of a Python agent",
     )
 
