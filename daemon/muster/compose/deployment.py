@@ -35,7 +35,8 @@ from muster_protocol.scheduler.placement import mismatch
 def prepared(args: argparse.Namespace, context: Context) -> tuple[dict[str, Any], PreparedProject]:
     """The table of the group, and what it refers to. Errors: MusterError."""
     if args.prune:
-        raise UsageError("--prune would remove all programs but this project: use muster rm")
+        fix = "use muster rm, which also deletes a program's saved state and secrets"
+        raise UsageError(f"--prune would remove all programs but this project: {fix}")
     if not os.path.isfile(args.file):
         raise UsageError(f"{args.file}: a compose file cannot come from a pipe: save it first")
     report = Report()

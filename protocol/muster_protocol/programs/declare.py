@@ -19,6 +19,7 @@ from muster_protocol.programs.member_jobs import last_started
 from muster_protocol.programs.options import ROWS
 from muster_protocol.programs.postgres.declaration import check_database
 from muster_protocol.programs.records import START_GRACE_S, DataRules, Program, Task, record_bytes
+from muster_protocol.programs.removal import removal_warning
 from muster_protocol.programs.routes import routed_ports
 from muster_protocol.programs.rules.containers import normalized
 from muster_protocol.programs.rules.paths import CONTROL_CHARACTER, mounts_of, overlap
@@ -155,7 +156,7 @@ def with_choice(wanted: Program, before: Program | None, *, has_data: bool, wall
         order = " before any other directory" if wanted.task.volume else ""
         raise UsageError(
             f"its data are in {', '.join(current)}: repeat {options}{order}, or remove the "
-            "program first"
+            f"program first{removal_warning(before)}"
         )
     if before is not None and has_data:
         check_change(wanted, before)

@@ -120,6 +120,7 @@ def findings(
         yield "database-port", Severity.WARNING, f"the server of {subject} on {closed}", fix
     if not database.generation and isinstance(reason := founding(database, hosts, reports), str):
         fix = f"bring its hosts back, use muster restore, or muster postgres recover {name}"
+        fix += ", which may lose commits"
         fix = fix if database.has_begun or database.awaits_backup else f"muster explain {name}"
         yield NO_COMMITS, Severity.ERROR, f"{subject} has no primary: {reason}", fix
     elif not primary:

@@ -161,9 +161,8 @@ class AccessHandlers(Handlers[StoreAccess]):
             return Authority(unseal(self._node.keys(), AUTHORITY, entry.value))
         except LocalError as error:
             reason = f"the API's CA needs the cluster secret {sealed_with(entry.value)}: add that "
-            raise Refused(
-                "conflict", reason + "again, or begin anew with muster token reset"
-            ) from error
+            fix = "again, or begin anew with muster token reset, which deletes all tokens"
+            raise Refused("conflict", reason + fix) from error
 
 
 async def _read(records: StoredRecords) -> tuple[AccessTable, int]:

@@ -314,7 +314,7 @@ def _failure_lines(agent: str, row: PlannedRow) -> list[Block]:
     if row.state == "unknown":
         what = f"nobody knows whether {called} was done"
     commands = f"muster state retry {agent} {row.id}, or muster state forget {agent} {row.id}"
-    return [f"{what}: {row.why}", f"  {commands}"]
+    return [f"{what}: {row.why}", f"  {commands}, which deletes it"]
 
 
 STEPS: Final = {"begun": "under way", "unknown": "waits for you"}
@@ -338,7 +338,7 @@ def _steps_view(result: StateResult) -> list[Block]:
     table = Table(["ID", "ACTION", "STATE", "FAILED", "NEXT", "ERROR"], rows, ["FAILED"])
     name = shlex.quote(result.name)
     retry, forget = (f"muster state {verb} {name} ID" for verb in ("retry", "forget"))
-    help_ = f"{retry} tries it again now, and {forget} gives it up"
+    help_ = f"{retry} tries it again now, and {forget} deletes it"
     return [table, help_] if any(row.why for row in result.planned) else [table]
 
 

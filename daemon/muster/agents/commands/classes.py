@@ -88,7 +88,9 @@ def _usage_view(result: UsageResult) -> list[Block]:
 def _note(row: ProgramUsage) -> str:
     if row.task:
         return f"its {row.task} is under way"
-    return "" if row.is_declared else f"left by a removed program: muster rm {row.name}"
+    if row.is_declared:
+        return ""
+    return f"left by a removed program: muster rm {row.name} deletes it"
 
 
 def _agents_view(name: str, result: AgentsResult) -> list[Block]:

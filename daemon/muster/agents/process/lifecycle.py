@@ -572,8 +572,8 @@ def check_planned(saved: SavedState, agent: Agent) -> None:
     others = f", and {more} more (muster state show {agent.name} --json)" if more > 0 else ""
     first = next(iter(unsupported.values()))
     raise UsageError(
-        f"{first}. Keep an action with this name and these parameters, or run "
-        f"`muster state forget {agent.name} {ids}`{others}"
+        f"{first}. Keep an action with this name and these parameters, or delete what is "
+        f"planned with `muster state forget {agent.name} {ids}`{others}"
     )
 
 

@@ -51,6 +51,7 @@ from muster_protocol.programs.records import (
     record_bytes,
     secret_key,
 )
+from muster_protocol.programs.removal import removal_warning
 from muster_protocol.scheduler.secret_files import contents
 from muster_protocol.store.commands import Done, Get
 from muster_protocol.store.slices import entries_of_backup
@@ -96,6 +97,7 @@ def restore_one(args: argparse.Namespace, context: Context, backup: Path) -> int
         node = restore.send_volume(args.only, programs[args.only])
     except (RequestError, LocalError, OSError) as error:
         hint = f"fix this and repeat the command, or give up with muster rm {args.only}"
+        hint += removal_warning(programs[args.only])
         raise NotDone(f"the restore of {args.only} is unfinished: {error}", hint) from error
     context.client.admin.restore_finish(list(programs), backup=restore.backup_id)
     repeats = _repeats(restore.manifest.contents, programs)

@@ -89,7 +89,7 @@ def _why_it_stays(
         p.version in rollout.good_versions for p in allocations
     ):
         return ""
-    return f"it had replaced all instances: {way_back(name, program.number, good.number)}"
+    return f"it had replaced all instances: {way_back(name, program, program.number, good.number)}"
 
 
 def _has_good_data(name: str, rollout: Rollout, allocation: Allocation, manifest: Manifest) -> bool:

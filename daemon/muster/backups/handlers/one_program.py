@@ -30,6 +30,7 @@ from muster_protocol.programs.records import (
     Program,
     secret_key,
 )
+from muster_protocol.programs.removal import removal_warning
 from muster_protocol.scheduler.secret_files import sealed_with, unseal
 from muster_protocol.store.commands import Condition, Delete, Put, Transacted, Transaction
 
@@ -108,8 +109,9 @@ async def _while_unfinished(records: StoredRecords, name: str, backup: str) -> C
     if entry is None:
         raise Refused("not-found", f"no restore of {name} is under way")
     stored = await records.read(RESTORING + name)
-    if stored is None or stored.value != marker(DECODERS[PROGRAMS].decode(entry.value), backup):
-        fix = f"to replace it with the backup, run muster rm {name} first"
+    program = DECODERS[PROGRAMS].decode(entry.value)
+    if stored is None or stored.value != marker(program, backup):
+        fix = f"to replace it with the backup, run muster rm {name} first{removal_warning(program)}"
         raise Refused("conflict", f"there is a program {name!r} already: {fix}")
     return Condition(PROGRAMS + name, "revision", "=", entry.revision)
 

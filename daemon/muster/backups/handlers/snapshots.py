@@ -193,7 +193,8 @@ def _check_restorable(overview: Overview, name: str) -> None:
     if rollout is not None:
         is_on_trial = rollout.state == "trial" and rollout.is_new and rollout.good > 0
         if is_on_trial or rollout.is_gated:
-            fix = f"let it run until its verdict, or run muster rollback {name}"
+            undo = f"run muster rollback {name}, which may discard what it has written"
+            fix = f"let it run until its verdict, or {undo}"
             raise Refused("conflict", f"a new version of {name} is on trial: {fix}")
     if overview.programs[name].is_wanted or allocation_of(overview, name).session:
         raise Refused("conflict", f"{name} is not stopped: muster stop {name}")

@@ -245,7 +245,8 @@ def _check_sealed(
     if files:
         context.terminal.note(f"declare these secret files again: {listed(files)}")
     if files != unreadable:
-        context.terminal.note("the API's CA or programs' tokens are lost: run muster token reset")
+        fix = "run muster token reset, which deletes all tokens"
+        context.terminal.note(f"the API's CA or programs' tokens are lost: {fix}")
 
 
 def _restore_state(

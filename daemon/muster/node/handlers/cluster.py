@@ -80,7 +80,7 @@ class ClusterHandlers(Handlers[Ports]):
         is_alone = len(members) == 1
         me = self._node.me
         if not (is_alone or params.force) and (reason := await why_blobs_need(self._node, me)):
-            fix = f"first muster drain {self._node.name}, or use --force"
+            fix = f"first muster drain {self._node.name}, or use --force to lose what only it has"
             raise Refused("conflict", f"{reason}: {fix}")
         if not (is_alone or params.force):
             self._check_programs_move()
@@ -138,7 +138,8 @@ class ClusterHandlers(Handlers[Ports]):
                 "can be forgotten",
             )
         if not params.force and (reason := await why_blobs_need(self._node, node)):
-            raise Refused("conflict", f"{reason}: start {params.node} again, or use --force")
+            fix = f"start {params.node} again, or use --force to lose what only it has"
+            raise Refused("conflict", f"{reason}: {fix}")
         failure.forget(node)
         self._audit.command(caller, "forget", {"node": node})
         return m.DoneResult(message=f"{params.node} is forgotten; it is now listed as left")

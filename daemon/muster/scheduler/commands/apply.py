@@ -65,7 +65,9 @@ FILE_BYTES_MAX: Final = 16 * 1024 * 1024
 
 def arguments(parser: Parser) -> None:
     parser.add_argument("file", metavar="FILE", help="a TOML file, or a compose file")
-    parser.add_argument("--prune", action="store_true", help="remove programs that it lacks")
+    parser.add_argument(
+        "--prune", action="store_true", help="remove programs that it lacks, as muster rm does"
+    )
     parser.add_argument(
         "--pull", action="store_true", help="run the images that the tags name in the registry now"
     )
@@ -124,9 +126,7 @@ def apply_tables(
     if project is not None:  # a project says nothing about other programs, and takes no --prune
         plan = replace(plan, kept=[])
     changes = [step.name for step in plan.programs if step.outcome != "unchanged"]
-    _show(context, plan)
-    for note in dict.fromkeys(step.note for step in plan.programs if step.note):
-        context.terminal.note(note)
+    _show(context, plan, running)
     if args.dry_run:
         return Exit.OK
     if (
@@ -177,10 +177,17 @@ def _with_pull(file: str, wanted: dict[str, dict[str, Any]]) -> dict[str, dict[s
     return pulled
 
 
-def _show(context: Context, plan: ApplyResult) -> None:
+def _show(context: Context, plan: ApplyResult, running: dict[str, Program]) -> None:
     """Show a plan. Its JSON lacks the declarations, which have the values of variables."""
+    from muster_protocol.programs.removal import deleted_with
+
     steps = [replace(step, before=None, after=None) for step in plan.programs]
     context.show(replace(plan, programs=steps), lambda _: views.planned(plan))
+    for note in dict.fromkeys(step.note for step in plan.programs if step.note):
+        context.terminal.note(note)
+    for name in plan.removed:
+        if deleted := deleted_with(running[name]):
+            context.terminal.note(f"removing {name} deletes {deleted}")
 
 
 def _is_down(row: ProgramRow, number: int) -> bool:
@@ -418,7 +425,8 @@ def _check_count(file: str, count: int) -> None:
     """Errors: Misused if a cluster cannot have so many programs."""
     if count > PROGRAMS_MAX:
         reason = f"a cluster has at most {PROGRAMS_MAX} programs, and this would make {count}"
-        raise Misused(f"{file}: {reason}; nothing changed", "muster rm removes some")
+        hint = "muster rm removes some, and deletes their saved states and secrets"
+        raise Misused(f"{file}: {reason}; nothing changed", hint)
 
 
 class _Faults:

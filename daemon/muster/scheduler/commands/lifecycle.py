@@ -132,6 +132,7 @@ def _rm(args: argparse.Namespace, context: Context) -> int:
     from muster.scheduler.commands.waiting import end_each
     from muster_protocol.programs.pools import is_pool_queue, queue_name
     from muster_protocol.programs.postgres.declaration import is_database
+    from muster_protocol.programs.removal import deleted_with
     from muster_protocol.programs.routes import lost_lists
 
     listed = context.client.programs.list()
@@ -147,6 +148,10 @@ def _rm(args: argparse.Namespace, context: Context) -> int:
     def done(name: str) -> str:
         """As long as a host lists a service, it skips its starts (`worker.units`)."""
         message = f"{name} is removed"
+        if name not in programs:
+            message += "; this has deleted all that was left of it"
+        elif deleted := deleted_with(programs[name]):
+            message += f"; this has deleted {deleted}"
         if unit_names := " or ".join(units.get(name, ())):
             message += (
                 f"; a host with {unit_names} in its [worker] units does not start it until you "

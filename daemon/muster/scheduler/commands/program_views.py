@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from muster.control.cli.render import VALUE_SHOWN, Block, Styled, Table, age
 from muster_protocol.programs.reasons import LOADS, Plain, cause_of, code_of
 from muster_protocol.programs.records import Container, Task
+from muster_protocol.programs.removal import rollback_warning
 from muster_protocol.programs.workloads import (
     Address,
     Agent,
@@ -290,7 +291,7 @@ def _rollout_note(row: ProgramRow) -> str:
     elif rollout.state != "failed":
         return ""
     elif rollout.good not in (0, rollout.number):
-        parts.append(way_back(row.name, rollout.number, rollout.good))
+        parts.append(way_back(row.name, row.program, rollout.number, rollout.good))
     return "; ".join(filter(None, parts))
 
 
@@ -299,9 +300,10 @@ def rollback_command(name: str, number: int, good: int) -> str:
     return f"muster rollback {name}" + (f" --to {good}" if good > number else "")
 
 
-def way_back(name: str, number: int, good: int) -> str:
+def way_back(name: str, program: Program | None, number: int, good: int) -> str:
     """The hint for a failed version."""
-    return f"{rollback_command(name, number, good)} returns to version {good}"
+    command = rollback_command(name, number, good)
+    return f"{command} returns to version {good}{rollback_warning(program)}"
 
 
 def end(ended: EndedRow) -> str:

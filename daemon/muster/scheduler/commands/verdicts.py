@@ -24,6 +24,7 @@ from muster.scheduler.commands.progress import (
     unhealthy,
 )
 from muster.scheduler.commands.waiting import NotDone, Progress, Stall
+from muster_protocol.programs.removal import removal_warning, rollback_warning
 from muster_protocol.programs.rollouts import UP_S
 from muster_protocol.programs.side_members import side_members
 from muster_protocol.programs.workloads import is_agent
@@ -319,6 +320,7 @@ def _has_ended(context: Context, row: ProgramRow, instance: InstanceRow) -> NotD
         back = "declare that again"
         if row.rollout is not None:
             back = views.rollback_command(name, row.rollout.number, row.rollout.good)
+            back += rollback_warning(row.program)
         lines.append(f"{count} of its instances keep the earlier version: to go back, {back}")
     return NotDone("\n".join(lines), _after_failure(row))
 
@@ -366,7 +368,7 @@ def _failed_rollout(context: Context, row: ProgramRow, rollout: RolloutRow) -> N
     if rollout.note:
         lines.append(rollout.note)
     if not is_rolled_back and rollout.good not in (0, rollout.number):
-        hint = f"{views.way_back(name, rollout.number, rollout.good)}; {hint}"
+        hint = f"{views.way_back(name, row.program, rollout.number, rollout.good)}; {hint}"
     return NotDone("\n".join(lines), hint, is_about_hosts=not rollout.epoch)
 
 
@@ -377,7 +379,7 @@ def _earlier_count(row: ProgramRow) -> int:
 def _after_failure(row: ProgramRow) -> str:
     name = row.name
     again = f"{waiting.how_to_change(row)}, muster restart {name} tries again"
-    return f"{again}, muster rm {name} gives up"
+    return f"{again}, muster rm {name} gives up{removal_warning(row.program)}"
 
 
 def _last_lines(context: Context, name: str, slot: str, epoch: int, member: str = "") -> list[str]:

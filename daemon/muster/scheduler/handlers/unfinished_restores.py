@@ -11,6 +11,7 @@ from muster.agents.stored.tasks import STORED_TASKS
 from muster.store.handlers.stored_records import StoredRecords
 from muster_protocol.errors import Refused
 from muster_protocol.programs.records import Program
+from muster_protocol.programs.removal import removal_warning
 from muster_protocol.store.deletions import TASKS
 
 RESTORING: Final = "\0restoring/"
@@ -35,5 +36,6 @@ async def refuse_unfinished_restore(
     if entry is not None and entry.value.startswith(marker(program)):
         fix = (
             f"unless muster restore --only still runs, repeat it, or give up with muster rm {name}"
+            f"{removal_warning(program)}"
         )
         raise Refused("conflict", f"the restore of {name} is unfinished: {fix}")

@@ -159,7 +159,8 @@ def refuse_new_version(overview: Overview, name: str) -> None:
     no host would keep them for its rollback."""
     if is_gated(overview, name) and overview.rollouts[name].is_new:
         reason = f"the version of {name} that is on trial would migrate these data"
-        raise Refused("conflict", f"{reason}: muster rollback {name} first, or muster start {name}")
+        undo = f"muster rollback {name} first, which discards what it has written"
+        raise Refused("conflict", f"{reason}: {undo}, or muster start {name}")
 
 
 def _refuse_trial(overview: Overview, name: str) -> None:

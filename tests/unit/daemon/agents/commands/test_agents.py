@@ -46,6 +46,9 @@ from testkit.fake_daemon import FakeDaemon
 Muster = Callable[..., Outcome]
 
 
+AGENT = "import muster\nclass Counter(muster.Agent): pass\n"
+
+
 @pytest.fixture
 def at(daemon: FakeDaemon) -> Muster:
     environ = {"MUSTER_SOCKET": str(daemon.path)}
@@ -90,10 +93,10 @@ def packed(*command: str, module: str = "") -> tuple[str, str, list[str]]:
 def test_the_code_of_an_agent_is_a_file_or_a_directory(here: Path) -> None:
     Path("jobs").mkdir()
     for name in ("agent.py", "parts.py", ".secret", "notes.txt"):
-        Path("jobs", name).touch()
+        Path("jobs", name).write_text(AGENT)
     Path("jobs/.git").mkdir()
     Path("jobs/.git/config").touch()
-    Path("counter.py").touch()
+    Path("counter.py").write_text(AGENT)
     assert packed("counter.py") == ("counter", "", ["counter.py"])
     assert packed("counter.py", module="counter:B") == ("counter", "B", ["counter.py"])
     assert packed("jobs/") == ("agent", "", [".secret", "agent.py", "notes.txt", "parts.py"])
@@ -108,7 +111,7 @@ def test_private_files_are_sent_with_a_warning_until_they_are_listed(
         Path(name).parent.mkdir(parents=True, exist_ok=True)
         Path(name).touch()
     for name in ("agent.py", ".env", ".env.example", "kept.log"):
-        Path("jobs", name).touch()
+        Path("jobs", name).write_text(AGENT)
     Path(".gitignore").write_text("# notes\n*.log\n!/jobs/kept.log\ndata/\n")
     daemon.answers("programs.put", PutResult(name="jobs", outcome="created"))
     warning = at("run", "-d", "jobs").stderr
@@ -187,13 +190,13 @@ def test_a_class_that_inherits_its_keys_from_elsewhere_needs_an_option(here: Pat
 
 
 def test_code_is_compressed(here: Path) -> None:
-    Path("words.py").write_text("# the same words\n" * 30_000)
+    Path("words.py").write_text(AGENT + "# the same words\n" * 30_000)
     assert len(packing.packed("words.py", "")[1]) < 10_000
 
 
 def test_apply_finds_an_agent_beside_its_file(here: Path, daemon: FakeDaemon, at: Muster) -> None:
     Path("site").mkdir()
-    Path("site/counter.py").touch()
+    Path("site/counter.py").write_text(AGENT)
     Path("site/all.toml").write_text('counter = { command = "counter.py" }\n')
     daemon.answers("programs.list", ProgramsResult(programs=[], hosts=[], is_held=False))
     daemon.answers("programs.put", PutResult(name="counter", outcome="created"))
@@ -246,7 +249,7 @@ def test_run_waits_until_a_busy_host_has_loaded_the_agent(
     polls: int,
 ) -> None:
     """All programs else have an answer within 6 s."""
-    Path("counter.py").touch()
+    Path("counter.py").write_text(AGENT)
     program = Program(task=Task(agent=AgentCode(module="counter")))
     loading = InstanceRow(copy="0", state="waiting", note=note)
     running = InstanceRow(copy="0", state="running", node="n1", version=program.version)
@@ -270,20 +273,20 @@ def test_run_waits_until_a_busy_host_has_loaded_the_agent(
 
 
 def test_the_common_options_may_follow_the_file(daemon: FakeDaemon, here: Path) -> None:
-    Path("counter.py").touch()
+    Path("counter.py").write_text(AGENT)
     daemon.answers("programs.put", PutResult(name="counter", outcome="created"))
     outcome = muster("run", "counter.py", "-d", "--json", "--socket", str(daemon.path))
     assert outcome.json["outcome"] == "created"
 
 
 def test_an_option_after_the_file_warns_if_it_replaces_one_before_it(here: Path) -> None:
-    Path("counter.py").touch()
+    Path("counter.py").write_text(AGENT)
     outcome = muster("run", "--replicas", "1", "counter.py", "--replicas", "2", "--socket", "none")
     assert outcome.stderr.count("--replicas is given more than once") == 1
 
 
 def test_a_directory_with_a_named_module_needs_no_agent_py(here: Path) -> None:
-    Path("chat.py").write_text("import json\nfrom embed import vector\n")
+    Path("chat.py").write_text("import json\nfrom embed import vector\n" + AGENT)
     Path("embed.py").touch()
     warning = muster("run", "chat.py", "--socket", "none").stderr
     assert "do not get embed.py" in warning
@@ -296,7 +299,7 @@ def test_a_directory_with_a_named_module_needs_no_agent_py(here: Path) -> None:
 
 @pytest.mark.parametrize("start", [b"", b"\xff\xfe", b"*.log\n"])
 def test_an_ignore_file_in_utf_16_is_refused_unless_it_is_for_git(here: Path, start: bytes) -> None:
-    Path("agent.py").touch()
+    Path("agent.py").write_text(AGENT)
     Path(".gitignore").write_bytes(start + "notes.env\r\n".encode("utf-16-le"))
     assert packing.warnings(".") == []
     Path(".gitignore").rename(".musterignore")
@@ -443,9 +446,9 @@ def test_state_shows_what_was_tried_and_takes_decisions(daemon: FakeDaemon, at: 
     daemon.answers("programs.state", answer)
     assert at("state", "show", "shop").out.splitlines()[-4:] == [
         "nobody knows whether Pay n=1 was done: it died",
-        "  muster state retry shop 1a, or muster state forget shop 1a",
+        "  muster state retry shop 1a, or muster state forget shop 1a, which deletes it",
         "Mail has failed 3 times: a bug",
-        "  muster state retry shop 2b, or muster state forget shop 2b",
+        "  muster state retry shop 2b, or muster state forget shop 2b, which deletes it",
     ]
     for verb in ("retry", "forget"):
         daemon.answers("programs.call", CallResult())
@@ -580,7 +583,7 @@ def test_steps_are_a_table_of_all_that_is_planned(daemon: FakeDaemon, at: Muster
     assert shown[3][:3] == ["4d", "Pay n=1", "planned"]
     assert output == (
         "muster state retry 'shop/b 7' ID tries it again now, and "
-        "muster state forget 'shop/b 7' ID gives it up"
+        "muster state forget 'shop/b 7' ID deletes it"
     )
     assert len(at("state", "show", "shop", "--steps").out.splitlines()) == 2
     assert at("state", "show", "shop", "--steps").out == "shop/b 7 has nothing planned\n"
