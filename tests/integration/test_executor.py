@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import fcntl
 import importlib
 import json
 import os
 import shutil
+import signal
 import subprocess
 import sys
 import time
@@ -158,6 +160,86 @@ def test_an_interrupt_kills_the_running_calls(pool: Executor, tmp_path: Path) ->
         raise KeyboardInterrupt
     assert isinstance(future.exception(), BrokenExecutor)
     wait_for(lambda: not psutil.pid_exists(pid), IN_TIME_S, "the call runs on")
+
+
+ESCAPES = ["timeout 600 sleep 600", "setsid sleep 600", "setsid sh -c 'sleep 600 &'"]
+
+
+def start_commands(directory: Path) -> Callable[[], None]:
+    """A function that starts commands outside its process group. They all keep `lock` locked, so
+    the function fails while a command of an earlier call is left."""
+
+    def function() -> None:
+        with (directory / "lock").open("w") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            for command in ESCAPES:
+                script = f"{command} &".replace("sleep 600", 'sh -c "echo; exec sleep 600"')
+                shell = ["sh", "-c", script]
+                started = subprocess.Popen(shell, stdout=subprocess.PIPE, pass_fds=[lock.fileno()])
+                assert started.stdout is not None
+                assert started.stdout.readline()
+
+    return function
+
+
+def has_commands(directory: Path) -> bool:
+    with (directory / "lock").open() as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return True
+    return False
+
+
+@pytest.mark.parametrize("kill", [os.kill, os.killpg])
+def test_the_commands_of_a_killed_call_end_before_it_is_repeated(
+    pool: Executor, tmp_path: Path, kill: Callable[[int, int], None]
+) -> None:
+    start = start_commands(tmp_path)
+    future = pool.submit(lambda: (start(), kill(os.getpid(), signal.SIGKILL)))
+    assert "died 3 times, last on n1 with signal 9" in str(future.exception(IN_TIME_S))
+    assert not has_commands(tmp_path)
+
+
+@pytest.mark.parametrize("depth", [0, 2])
+def test_a_cancellation_ends_the_commands_of_a_call_and_of_its_nested_calls(
+    node: LocalNode, tmp_path: Path, depth: int
+) -> None:
+    start, wait_for_ever = start_commands(tmp_path), gated(tmp_path)
+
+    def descend(levels: int) -> object:
+        if not levels:
+            return start(), wait_for_ever()
+        return library.Client().executor("pool").submit(descend, levels - 1).result()
+
+    with node.client(IN_TIME_S) as client, client.executor("pool") as pool:
+        pool.submit(descend, depth)
+        pid_at(tmp_path)
+        assert has_commands(tmp_path)
+        pool.cancel_all()
+    wait_for(lambda: not has_commands(tmp_path), IN_TIME_S, "a command runs on")
+
+
+def test_calls_that_wait_for_their_own_pool_need_one_process_for_each_level(pool: Executor) -> None:
+    def leaves(levels: int) -> list[int]:
+        if not levels:
+            return [os.getpid()]
+        with library.Client() as cluster, cluster.executor("pool") as inner:
+            return [pid for pids in inner.map(leaves, [levels - 1] * 2) for pid in pids]
+
+    pids = [pid for each in pool.map(leaves, [4] * 3, timeout=4 * IN_TIME_S) for pid in each]
+    assert len(pids) == 3 * 2**4
+    assert len(set(pids)) <= 2 * 5
+
+
+def test_joblib_uses_the_pool_from_within_its_calls(pool: Executor) -> None:
+    def total(count: int) -> int:
+        joblib = importlib.import_module("joblib")
+        importlib.import_module("muster.joblib")
+        with joblib.parallel_config(backend="muster", pool="pool"):
+            return sum(joblib.Parallel()(joblib.delayed(abs)(-each) for each in range(count)))
+
+    assert list(pool.map(total, range(2, 6), timeout=2 * IN_TIME_S)) == [1, 3, 6, 10]
 
 
 def test_a_script_sends_its_classes_and_waits_at_its_exit(node: LocalNode) -> None:

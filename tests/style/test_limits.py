@@ -436,6 +436,7 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
         "chunks that an executor has under way": [
             daemon("client.batches.backlog:JOBS_PER_PROCESS")],
         "process crashes during one call": [daemon("client.batches.backlog:CRASHES_MAX")],
+        "depth of nested calls in a busy pool": [daemon("agents.pool.consumer:NESTING_MAX")],
         "host failures during one chunk": [daemon("agents.pool.queue:PoolQueue.tries")],
         "lease of a chunk": [daemon("agents.pool.queue:PoolQueue.lease_s")],
         "unresponsive client": [protocol("agents.batches:ABANDONED_AFTER_S")],

@@ -1,5 +1,5 @@
-"""The subreaper: runs a command, and can end all of its processes. `muster lock` uses it, and so
-does the worker on hosts where it has no cgroup of its own.
+"""The subreaper: runs a command, and can end all of its processes. `muster lock` and pools use it,
+and so does the worker on hosts where it has no cgroup of its own.
 
 `subreaper_start` runs `python -IS subreaper.py REPORT LOCK PARENT COMMAND...` in place of the
 command, with PR_SET_CHILD_SUBREAPER: if a process of the command ends, its children become the

@@ -49,6 +49,9 @@ CHUNK_S_MAX: Final = 0.25
 ABANDONED_AFTER_S: Final = 120.0
 """The queue drops the jobs of an executor that is silent for so long. Failovers take much less."""
 
+CALLER_VARIABLE: Final = "MUSTER_POOL_CALLER"
+"""Names a pool's process, for the executors that its calls open. Their jobs are *nested*."""
+
 
 class PoolCode(msgspec.Struct, frozen=True):
     """The Python files of a pool. `files`: the SHA-256 of each, by path. `digest`: of all."""
@@ -116,6 +119,16 @@ def check_owner(ref: BlobRef, queue: str) -> None:
     """Errors: UsageError if the blob is not this pool's. Its reader may have wider rights."""
     if ref.owner != queue:
         raise UsageError(f"the job names a blob of {ref.owner}, and not one of {queue}")
+
+
+def executor_id(caller: str, random: str) -> str:
+    """The id of an executor. `caller`: the pool's process in which it is opened, or ""."""
+    return f"{caller}.{random}" if caller else random
+
+
+def caller_of(job: str) -> str:
+    """The pool's process that has put the job with this id; "" if it is not nested."""
+    return job.rpartition(".")[0]
 
 
 def job_id(executor: str, number: int) -> str:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import gc
 import os
 import select
+import signal
 import socket
 import sys
 import time
@@ -21,6 +22,7 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from muster.agents.process.telemetry import set_up_from_environment
+from muster.base import libc
 from muster.client import _spans
 from muster.client._blobs import Blobs
 from muster.client.batches.pickling import BlobLost, run_chunk
@@ -142,6 +144,8 @@ class _Parent:
 def main() -> None:
     """Run chunks until the parent closes the socket, whose descriptor is the argument."""
     os.nice(NICENESS)
+    os.setpgid(0, 0)  # a call that kills its process group must spare the subreaper
+    libc.prctl(libc.PR_SET_PDEATHSIG, signal.SIGKILL)  # without it, nobody could kill this process
     project = Path.cwd()
     sys.path[:0] = [str(project), str(project / SOURCE_FOLDER)]
     node = os.environ["MUSTER_NODE"]

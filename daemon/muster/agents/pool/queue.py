@@ -14,7 +14,13 @@ from typing import Any, Final
 from muster.runtime.actions import action
 from muster.runtime.directives import Reply
 from muster.runtime.queue import Group, Queue, Waiter
-from muster_protocol.agents.batches import ABANDONED_AFTER_S, BLOB_LEASE_S, Collected, executor_of
+from muster_protocol.agents.batches import (
+    ABANDONED_AFTER_S,
+    BLOB_LEASE_S,
+    Collected,
+    caller_of,
+    executor_of,
+)
 from muster_protocol.agents.queue import ENDED_MAX, SHOWN_BYTES_MAX
 from muster_protocol.effects import Effect
 
@@ -45,7 +51,7 @@ class PoolQueue(Queue):
         Errors: as `put`, for the first job."""
         added = []
         for id_, data in jobs.items():
-            added.append(self.put(data, id=id_))
+            added.append(self.put(data, kind=caller_of(id_), id=id_))
             is_full = any(used >= limit for used, limit in self._jobs.usage.values())
             if is_full or not self._jobs.has_capacity:
                 break
@@ -70,8 +76,9 @@ class PoolQueue(Queue):
 
     @action
     def abandon(self, executor: str) -> None:
-        """Drop all jobs of this executor."""
-        self._heard_at[executor] = -math.inf
+        """Drop all jobs of this executor, or of the pool's process with this name."""
+        nested = (executor_of(id_) for id_ in self._entries if caller_of(id_) == executor)
+        self._heard_at |= dict.fromkeys((executor, *nested), -math.inf)
         self._sweep_at = 0.0
 
     @action

@@ -33,11 +33,13 @@ from muster.client.batches.project import LocalProject
 from muster.client.batches.transfers import Transfers, is_lost
 from muster.client.errors import NotFound
 from muster_protocol.agents.batches import (
+    CALLER_VARIABLE,
     CHUNK_BLOB_BYTES,
     Chunk,
     ChunkResult,
     Collected,
     PoolCode,
+    executor_id,
     refs_of,
 )
 from muster_protocol.agents.entries import CHANGES_BYTES_MAX, CHANGES_MAX
@@ -80,7 +82,7 @@ class PoolExecutor(PicklingExecutor):
         self._connecting = threading.Lock()
         self._project: LocalProject | None = None
         self._checked_at = 0.0
-        self._id = os.urandom(8).hex()
+        self._id = executor_id(os.environ.get(CALLER_VARIABLE, ""), os.urandom(8).hex())
         self._pid = os.getpid()
         self._served_at = time.monotonic()
         """When the pool last had a process."""
