@@ -50,7 +50,7 @@ SUBJECTS: Final = {
     "signals": "built_in_signals router_*",
     "simulator": "*_swarm regressions simulate",
     "store": """acknowledged applying bulk_saves commit_news crash_states divergence durability
-        full_* large_writes lease* locks paging raft_* recovery seats splits survivors_* votes
+        full_* large_writes lease* lock* paging raft_* recovery seats splits survivors_* votes
         witness local_reads log_replay regressions""",
     "systemd": "unit",
     "testing": "agents",

@@ -53,6 +53,20 @@ def claims(node: LocalNode, name: str, count: int) -> list[ClaimRow]:
     return wait_for(found, IN_TIME_S, f"there are never {count} claims")
 
 
+def test_different_places_get_a_warning(shared_cluster: LocalCluster) -> None:
+    node = shared_cluster.nodes[0]
+
+    def run(verb: str, *argv: str) -> subprocess.CompletedProcess[str]:
+        command = [sys.executable, "-m", "muster.control.cli.main", verb, "--socket", node.socket]
+        return subprocess.run([*command, *argv], capture_output=True, text=True, check=True)
+
+    with node.client() as client, client.lock("mixed"):
+        warning = run("lock", "mixed", "--places", "3", "--", "true").stderr
+        with client.lock("mixed", places=2):
+            assert "places=1 and with places=2, so up to 2 may hold" in run("locks", "mixed").stdout
+    assert "places=3 and with places=1, so up to 3 may hold" in warning
+
+
 def test_one_candidate_leads_at_a_time_and_others_see_it(
     shared_cluster: LocalCluster, tmp_path: Path, begin: Begin
 ) -> None:

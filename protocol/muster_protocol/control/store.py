@@ -70,7 +70,8 @@ class LeaseResult(DoneResult, frozen=True, kw_only=True):
 
 class TakeParams(Params, frozen=True, kw_only=True):
     """Take a lock, or wait for it. `places`: how many clients may have it at a time. `value`: what
-    others see of the holder. After `within_s`, the claim is withdrawn."""
+    others see of the holder. After `within_s`, the claim is withdrawn. `ends_with_request`: also
+    as soon as the request is cancelled. Otherwise, a client that asks again keeps its position."""
 
     lease: HexId
     name: LockName
@@ -78,6 +79,7 @@ class TakeParams(Params, frozen=True, kw_only=True):
     who: str = ""
     value: str = ""
     within_s: Annotated[float, msgspec.Meta(ge=0, le=1e9)] = 1e9
+    ends_with_request: bool = False
 
 
 class GiveParams(Params, frozen=True, kw_only=True):
@@ -95,23 +97,26 @@ class LocksParams(Params, frozen=True, kw_only=True):
 
 class LockResult(Result, frozen=True, kw_only=True):
     """The client has the lock. `token`, the fencing token, is higher than that of every earlier
-    holder. `revision`: the store then has all that these wrote."""
+    holder. `revision`: the store then has all that these wrote. `other_places`: another claim has
+    this number of places instead, which is a mistake; 0 if none was seen."""
 
     schema: str = "muster.lock/1"
     name: str
     token: int
     revision: int = 0
+    other_places: int = 0
 
 
 class ClaimRow(Result, frozen=True, kw_only=True):
     """A client that has a lock, or waits for it. `token`: 0 while it waits. `age_s`: since it has
-    asked."""
+    asked. `places`: the number with which it has asked."""
 
     node: str
     who: str
     value: str
     token: int
     age_s: float
+    places: int = 1
 
 
 class LockRow(Result, frozen=True, kw_only=True):

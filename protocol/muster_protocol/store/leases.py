@@ -113,6 +113,12 @@ def release(lock: str, lease: str, revision: int) -> Transaction:
     return Transaction((same,), (Delete(key), Delete(f"{LEASED}{lease}/{key}")))
 
 
+def places_warning(lock: str, places: int, others: int) -> str:
+    """The warning for claims that disagree. Each is served by its own number."""
+    claims = f"the lock {lock} is claimed with places={places} and with places={others}"
+    return f"{claims}, so up to {max(places, others)} may hold it: use one number everywhere"
+
+
 class LockQueues:
     """The claims to each lock in the order of their turns, read once and then updated by changes.
 

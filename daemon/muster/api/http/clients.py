@@ -38,6 +38,8 @@ class DaemonClient(AsyncClient):
         self.clock = clock
         self._state = self._loop_state()
         self.used_at = clock.now()
+        self.minor = 0
+        """The version of the control protocol with which the daemon has greeted."""
         self.single_agents: dict[str, float] = {}
         """Agents that had only one instance, and until when that is believed."""
         self.pages = PageCache(clock)
@@ -88,7 +90,7 @@ class Clients:
                 hint = "`muster token create` prints one"
                 raise ApiError("unauthenticated", "this is not a token of muster", hint)
             new = DaemonClient(self._path, self._clock, token=token, peer=peer)
-            await new.greet()
+            new.minor = (await new.greet()).minor
             self._clients.setdefault(key, new).keep_connections()
         client = self._clients[key]
         client.used_at = self._clock.now()

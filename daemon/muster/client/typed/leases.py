@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
@@ -13,7 +14,13 @@ from muster.client.errors import LeaseLost, NotFound, TimedOut
 from muster.client.typed.store import RETRY_INTERVAL_S, TRANSIENT
 from muster_protocol.control.store import KvTransactedResult, LockResult
 from muster_protocol.store.commands import Condition
-from muster_protocol.store.leases import EXPIRY_TIMEOUT_S, EXTENDED_EXPIRY_S, claim_key, is_live
+from muster_protocol.store.leases import (
+    EXPIRY_TIMEOUT_S,
+    EXTENDED_EXPIRY_S,
+    claim_key,
+    is_live,
+    places_warning,
+)
 
 if TYPE_CHECKING:
     from muster.client._renewal import Renewal
@@ -138,6 +145,9 @@ class AsyncLease:
             else:
                 if not self._renewal.is_held:  # nobody renews it, so the lock would soon pass on
                     raise LeaseLost
+                if taken.other_places:
+                    warning = places_warning(name, places, taken.other_places)
+                    logging.getLogger("muster").warning("%s", warning)
                 held = Condition(claim_key(name, self.id), "created", "=", taken.token)
                 return Lock(name, taken.token, held, self._renewal.holding)
             await self._client._pause(RETRY_INTERVAL_S)

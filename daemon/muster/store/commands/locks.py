@@ -152,6 +152,8 @@ def _locks(args: argparse.Namespace, context: Context) -> int:
 def _locks_view(result: LocksResult, name: str) -> list[Block]:
     """A line for each client that has a lock or waits for it, in the order of their turns. `name`:
     the only lock to show; "" for all."""
+    from muster_protocol.store.leases import places_warning
+
     rows = [
         [
             lock.name,
@@ -168,7 +170,9 @@ def _locks_view(result: LocksResult, name: str) -> list[Block]:
     headings = ["LOCK", "STATE", "NODE", "CLIENT", "ASKED", "TOKEN", "VALUE"]
     if not rows:
         return [f"nobody has the lock {name}" if name else "nobody has a lock"]
-    return [Table(headings, rows, right=("TOKEN",))]
+    places = {lock.name: {claim.places for claim in lock.claims} for lock in result.locks}
+    mixed = [(lock, min(each), max(each)) for lock, each in places.items() if len(each) > 1]
+    return [Table(headings, rows, right=("TOKEN",)), *(places_warning(*each) for each in mixed)]
 
 
 LOCK = Command(_lock, LOCK_EXAMPLES, _lock_arguments)

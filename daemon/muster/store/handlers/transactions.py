@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 from msgspec.structs import replace
 
+from muster.base.notices import RateLimitedNotices
 from muster.control.requests import Caller, Handlers
 from muster.store.access import StoreAccess
 from muster.store.handlers.keys import check_retry_params
@@ -26,11 +27,13 @@ from muster_protocol.base.wire.framing import encode
 from muster_protocol.control import store as p
 from muster_protocol.control.bases import DoneResult
 from muster_protocol.control.connection import BUSY
-from muster_protocol.errors import OutcomeUnknown, Refused
+from muster_protocol.effects import Notify
+from muster_protocol.errors import MusterError, OutcomeUnknown, Refused
 from muster_protocol.limits import LIST_KEYS_MAX
 from muster_protocol.store import commands, leases
 from muster_protocol.store.leases import LockQueues, put_attached
 from muster_protocol.store.versions import REQUIRED
+from muster_protocol.types import Severity
 
 if TYPE_CHECKING:
     from muster.control.requests import Audit
@@ -155,6 +158,8 @@ class LockHandlers(Handlers[StoreAccess]):
     ) -> None:
         """`extensions`: those that the node's stop waits for."""
         super().__init__(node, audit)
+        self._nursery = nursery
+        self._notices = RateLimitedNotices(node.clock, lambda notice: node.log("control", notice))
         self._waiters = LockWaiters(node, nursery)
         self._extensions = extensions or LeaseExtensions(node)
 
@@ -189,26 +194,54 @@ class LockHandlers(Handlers[StoreAccess]):
         self._audit.change(caller, "lock", params.name)
         if caller.kind != "user":
             params = replace(params, who=f"{caller.who}: {params.who}".removesuffix(": "))
-        key, claimed_at, token = await self._claim(params)
-        if token:
-            revision = consistency_of(self._node).revision()
-            return p.LockResult(name=params.name, token=token, revision=revision)
-        with self._waiters.watching() as watch:
-            if await watch.until_queued(key, claimed_at):
-                with self._clock.move_on_after(params.within_s) as waiting:
-                    if token := await watch.until_acquired(key):
-                        return p.LockResult(name=params.name, token=token, revision=watch.revision)
-                if waiting.cancelled_caught:
-                    await self._records().execute(
-                        leases.release(params.name, params.lease, claimed_at)
-                    )
-                    reason = f"others have the lock {params.name}: muster locks shows them"
-                    raise Refused("timed-out", reason, {BUSY: True})
-        raise Refused("not-found", LEASE_ENDED)
+        # The request may be cancelled, and its claim must still end in time.
+        sender, receiver = trio.open_memory_channel[p.LockResult | MusterError](1)
+        wanted = trio.CancelScope()
 
-    async def _claim(self, params: p.TakeParams) -> tuple[str, int, int]:
-        """Claim a lock. Returns the claim's key, the revision at which it was made, and its fencing
-        token if the lock has capacity for all claims. Errors: Refused if the lease has ended."""
+        async def take() -> None:
+            try:
+                sender.send_nowait(await self._take(params, wanted))
+            except MusterError as error:
+                sender.send_nowait(error)
+
+        self._nursery.start_soon(take)
+        try:
+            outcome = await receiver.receive()
+        finally:
+            if params.ends_with_request:
+                wanted.cancel()
+        if isinstance(outcome, MusterError):
+            raise outcome
+        return outcome
+
+    async def _take(self, params: p.TakeParams, wanted: trio.CancelScope) -> p.LockResult:
+        """Claim a lock and wait for it. The claim is withdrawn after `within_s`, or when `wanted`
+        is cancelled, unless its lease had the lock before. Errors: Refused, OutcomeUnknown."""
+        key, claimed_at, token, others = await self._claim(params)
+        revision = consistency_of(self._node).revision()
+        if not token:
+            with self._waiters.watching() as watch:
+                if not await watch.until_queued(key, claimed_at):
+                    raise Refused("not-found", LEASE_ENDED)
+                with wanted, self._clock.move_on_after(params.within_s):
+                    if not (token := await watch.until_acquired(key)):
+                        raise Refused("not-found", LEASE_ENDED)
+                revision = watch.revision
+        # A token from before this claim may be in use: its holder has only asked again.
+        if token and (token < claimed_at or not wanted.cancel_called):
+            return p.LockResult(
+                name=params.name, token=token, revision=revision, other_places=others
+            )
+        await self._records().execute(leases.release(params.name, params.lease, claimed_at))
+        reason = f"others have the lock {params.name}: muster locks shows them"
+        if others:
+            reason = f"{leases.places_warning(params.name, params.places, others)}; {reason}"
+        raise Refused("timed-out", reason, {BUSY: True})
+
+    async def _claim(self, params: p.TakeParams) -> tuple[str, int, int, int]:
+        """Claim a lock. Returns the claim's key, the revision at which it was made, its fencing
+        token if the lock has capacity for all claims, and `LockResult.other_places`. Errors:
+        Refused if the lease has ended."""
         key = leases.claim_key(params.name, params.lease)
         records = self._records()
         claimed = leases.LockClaim(
@@ -223,7 +256,13 @@ class LockHandlers(Handlers[StoreAccess]):
         first = await records.execute(commands.List(leases.claim_key(params.name, ""), limit=limit))
         assert isinstance(first, commands.Done), "a listing always succeeds"
         token = 0 if first.more else LockQueues(first.entries).token(key)
-        return key, result.revision, token
+        places = (leases.CLAIMS.decode(entry.value).places for entry in first.entries)
+        others = next((each for each in places if each != params.places), 0)
+        if others:
+            fields = {"lock": params.name, "places": params.places, "other_places": others}
+            notice = Notify("locks.places.differ", Severity.WARNING, fields)
+            self._notices.report(params.name, notice)
+        return key, result.revision, token, others
 
     async def locks_give(self, params: p.GiveParams, _caller: Caller) -> DoneResult:
         records = self._records()
@@ -255,6 +294,7 @@ class LockHandlers(Handlers[StoreAccess]):
                     value=claim.value,
                     token=tokens.get(entry.key, 0),
                     age_s=max(0.0, now - entry.wall),
+                    places=claim.places,
                 )
             )
         return rows

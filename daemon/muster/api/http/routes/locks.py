@@ -11,6 +11,7 @@ from muster.api.http.declarations import Incoming, Route, Wait
 from muster.api.http.errors import ApiError
 from muster.client.calls import TIMEOUT_S
 from muster.client.errors import TimedOut
+from muster_protocol.base import features
 from muster_protocol.control.bases import Params, Result
 from muster_protocol.control.connection import BUSY
 from muster_protocol.control.store import PLACES_MAX, LockName, TakeParams
@@ -70,6 +71,7 @@ async def take_lock(request: Incoming[LockPath, Claim]) -> object:
         who=WHO,
         value=claim.value,
         within_s=claim.wait_s,
+        ends_with_request=features.ABANDONED_CLAIMS.in_control(request.client.minor),
     )
     try:
         return await request.client.ask("locks.take", params, timeout_s=claim.wait_s + TIMEOUT_S)
