@@ -51,6 +51,7 @@ class JsonLines:
     """Each item is a line, and an empty line is a heartbeat."""
 
     media_type = "application/x-ndjson"
+    content_type = media_type
     heartbeat = b"\n"
 
     def item(self, item: Any) -> bytes:
@@ -65,6 +66,7 @@ class ServerSentEvents:
     takes the end of the connection for a failure. An agent's `done` is the data of `end`."""
 
     media_type = "text/event-stream"
+    content_type = f"{media_type}; charset=utf-8"  # requests would assume Latin-1 for any text
     heartbeat = b": keep-alive\n\n"
 
     def __init__(self) -> None:
@@ -113,7 +115,7 @@ async def send_stream(
         with clock.move_on_after(START_TIMEOUT_S):
             first = await anext(receiver, None)
         if not isinstance(first, MusterError):
-            headers = ((b"content-type", framing.media_type.encode()), *_HEADERS)
+            headers = ((b"content-type", framing.content_type.encode()), *_HEADERS)
             await send({"type": "http.response.start", "status": 200, "headers": headers})
             await _send_item(first, framing, send)
             await _send_rest(receiver, framing, send, clock)

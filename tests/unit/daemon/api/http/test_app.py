@@ -398,6 +398,19 @@ async def test_a_busy_lock_is_a_conflict_whatever_the_text(api: Api, daemon: Fak
     assert [(await api.ask(call)).status for _ in range(2)] == [409, 503]
 
 
+async def test_a_wait_for_a_lock_ends_with_its_request(api: Api, daemon: FakeDaemon) -> None:
+    daemon.answers("locks.take", refusal(Code.NOT_FOUND, "this lease has ended"))
+    await api.ask(f"PUT /v1/leases/{'1' * 32}/locks/a")
+    assert [params.ends_with_request for params in daemon.params("locks.take")] == [True]
+
+
+async def test_events_name_their_charset(api: Api, daemon: FakeDaemon) -> None:
+    item = ProgramLogItem(wall=0.0, node="n1", copy="0", epoch=1, text="Köln")
+    daemon.answers("programs.logs", Stream([item]))
+    reply = await api.ask("GET /v1/programs/web/logs/stream", accept="text/event-stream")
+    assert reply.headers["content-type"] == "text/event-stream; charset=utf-8"
+
+
 async def test_an_item_stays_one_line_for_splitlines(api: Api, daemon: FakeDaemon) -> None:
     item = ProgramLogItem(wall=0.0, node="n1", copy="0", epoch=1, text="a\x85Å\u2028\\\u2029")
     daemon.answers("programs.logs", Stream([item]))
