@@ -47,7 +47,7 @@ SUBJECTS: Final = {
         maintenance member_updates names placement* ports programs* resolvers rollback_note
         rollouts* spread_* verdicts clones group_rollouts schedules volume_starts""",
     "shared": "banlist shared_*",
-    "signals": "built_in_signals router_*",
+    "signals": "built_in_signals router_* signal_words",
     "simulator": "*_swarm regressions simulate",
     "store": """acknowledged applying bulk_saves commit_news crash_states divergence durability
         full_* large_writes lease* lock* paging raft_* recovery seats splits survivors_* votes

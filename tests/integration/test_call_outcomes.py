@@ -99,7 +99,10 @@ def test_a_dropped_change_and_a_signal_without_a_key_are_reported(shared_host, t
 
     muster(first, "signals", "send", "shop.item.delayed", "key=42")
     assert muster(first, "call", "chat/42", "hear").strip() == "2"
-    muster(first, "signals", "send", "shop.item.delayed", "key=4.5")
+    for key in ("4.5", "4.50", "true"):
+        muster(first, "signals", "send", "shop.item.delayed", f"key={key}")
+        assert muster(first, "call", f"chat/{key}", "hear").strip() == "2"
+    muster(first, "signals", "send", "shop.item.delayed", "key=")
     event = "the signal shop.item.delayed has reached no agent of chat"
     wait_for(lambda: event in muster(first, "events"), IN_TIME_S, "there is no event")
 

@@ -43,6 +43,7 @@ from muster_protocol.errors import MusterError, OutcomeUnknown, Refused, RemoteE
 from muster_protocol.programs.agent_names import instance_of, key_in, key_of, shard_of
 from muster_protocol.programs.records import BEFORE, CODE, STATES, entries_of
 from muster_protocol.signals import signal as signals
+from muster_protocol.signals.words import words_of
 from muster_protocol.store.commands import (
     Delete,
     Done,
@@ -339,6 +340,9 @@ class AgentProcessLink:
             return True
         if isinstance(opened, link.OpenShard):
             program, slot = instance_of(opened.agent)
+            word = words_of(signal).get("key")
+            if word not in (None, key_in(signal.data)):  # as `4.50`, which was read as a number
+                signal = msgspec.structs.replace(signal, data=signal.data | {"key": word})
             key = key_in(signal.data)
             if not key and slot == "0":  # one shard reports it for all
                 fields = {"program": program, "signal": signal.type}

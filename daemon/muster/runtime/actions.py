@@ -28,6 +28,7 @@ with half of its work undone. An action is retried only after declared errors th
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import inspect
 import math
@@ -415,6 +416,18 @@ class Action:
         except (msgspec.ValidationError, RecursionError) as error:
             raise ActionParamsInvalid(f"action {self.name}: {_naming_the_field(error)}") from error
         return params
+
+    def with_words(self, data: dict[str, Any], words: Mapping[str, str]) -> dict[str, Any]:
+        """Replace each value that does not fit its parameter by its word, converted as for
+        `muster call`. If the word does not fit either, `validate` reports the value."""
+        for param in msgspec.structs.fields(self.params) if words else ():
+            if (name := param.encode_name) in words:
+                try:
+                    values.convert(data[name], param.type)
+                except msgspec.ValidationError:
+                    with contextlib.suppress(msgspec.ValidationError):
+                        data = data | {name: values.convert(words[name], param.type, is_text=True)}
+        return data
 
 
 def given_arguments(params: msgspec.Struct) -> dict[str, Any]:

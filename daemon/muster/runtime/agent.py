@@ -80,6 +80,7 @@ from muster_protocol.base.wire.framing import encode
 from muster_protocol.effects import DeadlineReached, Effect, Notify
 from muster_protocol.errors import LocalError, Refused, UsageError
 from muster_protocol.signals.signal import Router, Signal
+from muster_protocol.signals.words import data_as_typed, words_of
 from muster_protocol.types import Severity
 
 ERROR_CHARS_MAX: Final = 200
@@ -474,8 +475,11 @@ class Agent(Acting):
     def _on_signal(self, signal: Signal, now: float) -> tuple[Effect, ...]:
         effects: tuple[Effect, ...] = ()
         has_turn = False
+        if words := words_of(signal):
+            signal = msgspec.structs.replace(signal, data=data_as_typed(signal))
         for declared in self._wiring.router.match(signal.type):
-            started = self._run_unattended(declared, signal.data, self.context(signal, now))
+            data = declared.with_words(signal.data, words)
+            started = self._run_unattended(declared, data, self.context(signal, now))
             if declared.exclusive and isinstance(turn := started[0], RunAction):
                 if has_turn:  # one at a time
                     started = (Schedule(Invoke(turn.action, turn.params), 0.0),)

@@ -9,11 +9,13 @@ from muster_protocol.control.bases import USE, DoneResult, Method, Params, Resul
 
 
 class SendParams(Params, frozen=True, kw_only=True):
-    """A signal for all members. `type`: a dotted name that ends in the past tense."""
+    """A signal for all members. `type`: a dotted name that ends in the past tense. `words`: how
+    values of `data` were typed on a command line, for actions that take another type."""
 
     type: str
     data: dict[str, Any] = {}
     subject: str = ""
+    words: dict[str, str] = {}
 
 
 class TailParams(Params, frozen=True, kw_only=True):

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, Final
 
 from muster.control.cli import render
 from muster.control.cli.context import Command, Context, Exit, typed
 from muster.control.cli.parser import Misused, Parser, Verbs, pair
 from muster.control.cli.render import Block
+from muster_protocol.errors import UsageError
 
 if TYPE_CHECKING:
     import argparse
@@ -21,6 +22,12 @@ muster signals tail 'cluster.node.*'
 muster signals send backup.run.finished host=web1 files=3
 muster signals tail --json | jq -c '{type, subject}'
 """
+
+INTEGERS: Final = range(-(2**63), 2**64)
+"""MessagePack has no others."""
+
+WORD_CHARS_MAX: Final = 4_096
+"""A word travels beside its value, and a signal's size is limited. Longer values go alone."""
 
 
 def arguments(parser: Parser) -> None:
@@ -43,9 +50,24 @@ def arguments(parser: Parser) -> None:
 def run(args: argparse.Namespace, context: Context) -> int:
     if args.verb == "tail":
         return _tail(args.pattern, context)
-    data = {name: typed(name, text) for name, text in args.data}
-    context.show(context.requests.signals_send(type=args.type, data=data), render.done)
+    texts = dict(args.data)
+    data = {name: _value(name, text) for name, text in texts.items()}
+    words = {
+        name: data[name] if isinstance(data[name], str) else text
+        for name, text in texts.items()
+        if len(text) <= WORD_CHARS_MAX
+    }
+    try:
+        result = context.requests.signals_send(type=args.type, data=data, words=words)
+    except UsageError:  # an earlier daemon knows no `words`; any other reason is raised again
+        result = context.requests.signals_send(type=args.type, data=data)
+    context.show(result, render.done)
     return Exit.OK
+
+
+def _value(name: str, text: str) -> Any:
+    value = typed(name, text)
+    return text if isinstance(value, int) and value not in INTEGERS else value
 
 
 def _tail(pattern: str, context: Context) -> int:

@@ -10,6 +10,7 @@ from muster_protocol.control.bases import DoneResult
 from muster_protocol.control.signals import SendParams, SignalItem, TailParams
 from muster_protocol.effects import Emit
 from muster_protocol.errors import UsageError
+from muster_protocol.signals.words import WORDS, data_as_typed
 from muster_protocol.types import Scope
 
 
@@ -19,7 +20,8 @@ class SignalHandlers(Handlers[HostContext]):
     async def signals_send(self, params: SendParams, caller: Caller) -> DoneResult:
         if params.type.startswith("shared."):  # agents react to it
             raise UsageError(f"{params.type}: only muster itself sends signals of this name")
-        emit = Emit(params.type, params.data, subject=params.subject, scope=Scope.CLUSTER)
+        metadata = {WORDS: params.words} if params.words else {}
+        emit = Emit(params.type, params.data, params.subject, Scope.CLUSTER, metadata=metadata)
         self._node.emit(emit, by="user")
         self._audit.command(caller, "signals send", {"type": params.type})
         return DoneResult(message=f"{params.type} is sent")
@@ -37,7 +39,7 @@ class SignalHandlers(Handlers[HostContext]):
                     wall=signal.time,
                     priority=signal.priority.name.lower(),
                     scope=signal.scope.value,
-                    data=dict(signal.data),
+                    data=data_as_typed(signal),
                 )
         finally:
             subscription.close()
