@@ -27,6 +27,26 @@ async def put(sim: SimNode, key: str, kind: str = "value", /, **parts: str) -> N
 
 
 @pytest.mark.slow
+async def test_a_key_with_two_types_is_a_conflict_and_counts_on(autojump_clock: object) -> None:
+    async with node_cluster(2) as cluster:
+        one, two = cluster.nodes
+        await cluster.start()
+        await cluster.founded()
+        await cluster.stop(two)
+        await put(one, "seen", "set", anna="")
+        await cluster.stop(one)
+        await cluster.start(two)
+        await ask(two, "shared.count", key="seen", amount=2)
+        await cluster.start(one)
+        await trio.sleep(10.0)
+        assert (await ask(one, "shared.count", key="seen", amount=1)).now.text == "3"
+        assert (await ask(one, "shared.rivals")).types == {"seen": ["set", "counter"]}
+        assert one.running.ports.shared_data().conflicts_for(0.0) == 1
+        await ask(one, "shared.remove", key="seen")
+        assert (await ask(one, "shared.rivals")).types == {}
+
+
+@pytest.mark.slow
 async def test_hosts_that_write_without_knowing_of_each_other_are_in_conflict(
     autojump_clock: object,
 ) -> None:

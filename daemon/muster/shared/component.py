@@ -264,10 +264,11 @@ class SharedData(Agent):
         }
 
     def conflicts_for(self, seconds: float) -> int:
-        """The number of values that have had a conflict for so long."""
+        """The number of values that have had a conflict, or several types, for so long."""
         since = self._clock.now() - seconds
         conflicts = self._exchange.conflicts if self._exchange is not None else {}
-        return sum(at <= since for at in conflicts.values())
+        mixed = self._exchange.mixed if self._exchange is not None else {}
+        return sum(at <= since for at in (*conflicts.values(), *mixed.values()))
 
     def renew_replica_id(self) -> None:
         """The clock has jumped, so this host may be a clone of a virtual machine that goes on

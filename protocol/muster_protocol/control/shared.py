@@ -25,7 +25,8 @@ class SharedListParams(Params, frozen=True, kw_only=True):
 
 class SharedRow(Result, frozen=True, kw_only=True):
     """A key. `elements`: how many elements or fields it has. `text`: the value of a value or a
-    counter. `rivals`: how many values or fields have a conflict."""
+    counter. `rivals`: how many values or fields have a conflict, plus one if the key has several
+    types."""
 
     key: str
     type: str
@@ -126,11 +127,12 @@ class SharedConflict(Result, frozen=True, kw_only=True):
 class SharedConflictsResult(Result, frozen=True, kw_only=True):
     """`rivals`: the concurrent values, the newest of each key or field first. Without a conflict,
     there is one. `more`: there are too many for one answer; ask again after you have resolved
-    these."""
+    these. `types`: the keys that hosts have created with different types, and these types."""
 
     schema: str = "muster.shared-rivals/1"
     rivals: list[SharedConflict]
     more: bool = False
+    types: dict[str, list[str]] = {}
 
 
 SHARED_METHODS: Final[Mapping[str, Method]] = {

@@ -27,7 +27,7 @@ import msgspec
 
 from muster_protocol.effects import DeadlineReached, Effect, Emit, earliest
 from muster_protocol.shared.entries import Change, ElementKey, Piece, Replica, digest_of, has
-from muster_protocol.shared.values import MAP, has_conflicts
+from muster_protocol.shared.values import MAP, has_conflicts, kinds_of
 from muster_protocol.types import NodeId, Rng
 
 ROUND_INTERVAL_S: Final = 30.0
@@ -161,6 +161,8 @@ class Exchange:
         self.replica_id = replica_id
         self.conflicts: dict[ElementKey, float] = {}
         """Values with a conflict, and since when."""
+        self.mixed: dict[str, float] = {}
+        """Keys with several types, and since when."""
         self.confirmed = 0
         """The newest change of this replica id that a member has acknowledged."""
         self._rng = rng
@@ -255,6 +257,10 @@ class Exchange:
             elif place not in self.conflicts:
                 self.conflicts[place] = now
                 self._notify_conflicts_at = now
+            if len(kinds_of(self.replica, place.key)) > 1:
+                self.mixed.setdefault(place.key, now)
+            else:
+                self.mixed.pop(place.key, None)
         return (Touched(places),)
 
     def _peer(self, node: NodeId) -> _Peer:

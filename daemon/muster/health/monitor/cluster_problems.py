@@ -90,7 +90,7 @@ def _shared_conflicts(node: HealthContext) -> Iterator[Problem]:
     conflicts = shared.conflicts_for(CONFLICT_GRACE_S) if shared is not None else 0
     if conflicts:
         text = "1 shared value has" if conflicts == 1 else f"{conflicts} shared values have"
-        text += " conflicts: two hosts wrote without knowing of each other, and the newest is shown"
+        text += " conflicts: two hosts wrote without knowing of each other"
         fix = "muster shared conflicts"
         severity = Severity.INFO
         yield make_problem(node, "shared-rivals", text, fix, host="", severity=severity)

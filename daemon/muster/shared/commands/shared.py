@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import shlex
 import time
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn
@@ -313,9 +314,8 @@ def _list_view(result: SharedListResult) -> list[Block]:
     return [
         Table(["KEY", "TYPE", "VALUE"], rows) if rows else "no keys",
         *(
-            with_fix(f"{row.key} has conflicts", f"muster shared conflicts {row.key}")
-            for row in result.keys
-            if row.rivals
+            with_fix(f"{key} has conflicts", f"muster shared conflicts {key}")
+            for key in dict.fromkeys(row.key for row in result.keys if row.rivals)
         ),
         *(
             f"{lag.name} has lacked changes of this host for {short_duration(lag.for_s)}"
@@ -326,8 +326,13 @@ def _list_view(result: SharedListResult) -> list[Block]:
 
 
 def _conflicts_view(result: SharedConflictsResult) -> list[Block]:
+    mixed: list[Block] = [
+        f"{key} is a {' and a '.join(types)}: muster shared del {shlex.quote(key)} deletes the "
+        "data of each type, and you can then write it anew"
+        for key, types in result.types.items()
+    ]
     if not result.rivals:
-        return ["no conflicts"]
+        return mixed or ["no conflicts"]
     rows = [
         [
             conflict.key,
@@ -343,6 +348,7 @@ def _conflicts_view(result: SharedConflictsResult) -> list[Block]:
         Table(["KEY", "FIELD", "VALUE", "HOST", "WRITTEN"], rows),
         *more,
         "to keep one: muster shared keep KEY [FIELD] HOST",
+        *mixed,
     ]
 
 

@@ -33,6 +33,9 @@ this time together."""
 CONFLICT_BYTES: Final = 200
 """The size of a conflicting value beside its texts, roughly."""
 
+MIXED_MAX: Final = 100
+"""So many keys with several types fit into a frame, beside the conflicting values."""
+
 
 class SharedHandlerContext(HostContext, Protocol):
     """The ports that these handlers need."""
@@ -102,7 +105,7 @@ class SharedHandlers(Handlers[SharedHandlerContext]):
                     raise Refused(error.reason, str(error), {"written": written}) from error
 
         self._audit.change(caller, "shared put", _audit_text(params))
-        return await self._write(params, write)
+        return await self._write(params, write, params.type)
 
     async def shared_remove(
         self, params: s.SharedRemoveParams, caller: Caller
@@ -116,7 +119,7 @@ class SharedHandlers(Handlers[SharedHandlerContext]):
                 writer.remove(ElementKey(kind, params.key, part))
 
         self._audit.change(caller, "shared remove", _audit_text(params))
-        return await self._write(params, write)
+        return await self._write(params, write, params.type)
 
     async def shared_count(
         self, params: s.SharedCountParams, caller: Caller
@@ -125,18 +128,20 @@ class SharedHandlers(Handlers[SharedHandlerContext]):
             writer.count(params.key, params.amount)
 
         self._audit.change(caller, "shared count", params.key)
-        return await self._write(params, write)
+        return await self._write(params, write, values.COUNTER)
 
     async def _write(
         self,
         params: s.SharedPutParams | s.SharedRemoveParams | s.SharedCountParams,
         write: Callable[[values.Writer, float], None],
+        kind: str,
     ) -> s.SharedWrittenResult:
+        """`kind`: the type that the reply shows, if the key has several."""
         data = await shared_of(self._node)
         changes = await data.write(write, soon=params.soon)
         replica = data.exchange.replica
         kinds = values.kinds_of(replica, params.key)
-        now = row(replica, kinds[0], params.key) if kinds else None
+        now = row(replica, kind if kind in kinds else kinds[0], params.key) if kinds else None
         return s.SharedWrittenResult(changes=changes, now=now)
 
     async def shared_rivals(
@@ -144,6 +149,7 @@ class SharedHandlers(Handlers[SharedHandlerContext]):
     ) -> s.SharedConflictsResult:
         exchange = (await shared_of(self._node)).exchange
         replica = exchange.replica
+        types: dict[str, list[str]] = {}
         if params.key and params.field is not None:
             kind = values.MAP if params.field else values.VALUE
             values.check_kind(replica, kind, params.key)
@@ -152,17 +158,22 @@ class SharedHandlers(Handlers[SharedHandlerContext]):
             conflicts = sorted(exchange.conflicts, key=lambda place: place[1:])
             places = [place for place in conflicts if params.key in ("", place.key)]
             places = [place for place in places if caller.rights.covers("use", place.key)]
+            keys = (key for key in sorted(exchange.mixed) if params.key in ("", key))
+            keys = (key for key in keys if caller.rights.covers("use", key))
+            types = {
+                key: values.kinds_of(replica, key) for key in itertools.islice(keys, MIXED_MAX)
+            }
         rows = list[s.SharedConflict]()
         size = 0
         for place in places:
             for dot, entry in values.conflicts(replica, place):
                 if size > ITEM_BYTES:
-                    return s.SharedConflictsResult(rivals=rows, more=True)
+                    return s.SharedConflictsResult(rivals=rows, more=True, types=types)
                 rows.append(_conflict_row(dot, entry))
                 size += CONFLICT_BYTES + sum(
                     len(text.encode()) for text in (*place, str(entry.value))
                 )
-        return s.SharedConflictsResult(rivals=rows)
+        return s.SharedConflictsResult(rivals=rows, more=len(types) == MIXED_MAX, types=types)
 
 
 def _audit_text(params: s.SharedPutParams | s.SharedRemoveParams) -> str:
@@ -195,6 +206,7 @@ def row(replica: Replica, kind: str, key: str) -> s.SharedRow:
         conflicts = sum(
             values.has_conflicts(replica, ElementKey(kind, key, part)) for part in parts
         )
+    conflicts += len(values.kinds_of(replica, key)) > 1
     return s.SharedRow(key=key, type=kind, elements=len(parts), text=text or "", rivals=conflicts)
 
 

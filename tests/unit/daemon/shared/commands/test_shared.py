@@ -180,6 +180,12 @@ def test_a_user_sees_conflicts_and_keeps_one(daemon: FakeDaemon, verb: str) -> N
     assert asked == [("", None), ("prices", "milk"), ("prices", "milk")]
 
 
+def test_conflicts_name_a_key_with_two_types(daemon: FakeDaemon) -> None:
+    types = {"seen": ["set", "counter"]}
+    daemon.answers("shared.rivals", SharedConflictsResult(rivals=[], types=types))
+    assert "seen is a set and a counter: muster shared del seen" in at(daemon, "conflicts").out
+
+
 def test_conflicts_and_rivals_give_the_same_json(daemon: FakeDaemon) -> None:
     conflict = SharedConflict(
         key="door", field="", id=f"{1:016x}:1", value="open", host="n1", wall=0
