@@ -64,6 +64,8 @@ class LoneDaemon:
         return [piece async for piece in transfer.export(self._store, params.name)]
 
     async def _switch(self, is_wanted: bool, params: Any) -> DoneResult:
+        if is_wanted:
+            await tasks.end_import(self._store, params.name)
         await self._set_wanted(params.name, is_wanted)
         return DoneResult(message=f"{params.name} {'starts' if is_wanted else 'stops'}")
 

@@ -106,6 +106,7 @@ KEPT_NAMES = Feature("a new program whose DNS name collides with that of another
 JOB_SUCCESSES = Feature("the last success of a job is remembered after a failed run", 8)
 AWAITED_MIGRATIONS = Feature("the wait for a migration that a release drops", worker_version=8)
 ABANDONED_CLAIMS = Feature("a wait for a lock ends with its HTTP request", control_minor=8)
+STAGED_IMPORTS = Feature("an interrupted `muster state import` leaves large agents whole", 8)
 
 STOP_REQUESTS = Feature("asking the leader whether a node may stop", peer_version=1)
 CANCELLED_CALLS = Feature("`CancelCall`", peer_version=3)

@@ -31,8 +31,8 @@ PIECES_MAX: Final = 64
 
 class ProgramUsage(Result, frozen=True, kw_only=True):
     """`stored_bytes`: what the states and entries of a program take of the store. `quota_bytes`: 0
-    if it has no quota. `task`: "removal", "reset" or "rollback" while the cluster works on one.
-    `is_declared`: False once the program is removed."""
+    if it has no quota. `task`: "removal", "reset", "rollback" or "import" while the cluster works
+    on one. `is_declared`: False once the program is removed."""
 
     name: str
     stored_bytes: int

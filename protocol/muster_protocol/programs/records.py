@@ -23,6 +23,7 @@ also one that does not know them.
     code/DIGEST          a zip file with code, or a lock (`dependencies`)
     states/AGENT         the saved state of an agent (`agents.state`), written by its process
     entries/AGENT\\0KEY one of its entries (`agents.entries`), from cluster version 3 on
+    entries//AGENT\\0... the pieces of its import, until they replace it, from version 8 on
     fences/NODE          `Fence`: how a host was last fenced, written by the leader, or by
                            an operator who has done it
     before/AGENT         the last state that an earlier version of it has saved
@@ -30,7 +31,7 @@ also one that does not know them.
     withdrawn/NAME       after the rollback of a keyed class: the version in `undo`, which it left
     apart/AGENT          its state on a host without the quorum (`agents.state.Apart`)
     idle/NAME/SLOT       how long the agents of a shard have been idle (`agents.expiry`)
-    tasks/NAME           a removal, reset or rollback that the cluster has yet to finish
+    tasks/NAME           a removal, reset, rollback or import that the cluster has yet to finish
     data/NAME            the newest replica of a program's volume, written by the leader alone
     removed/DIGEST       `RemovedVolume`: the hosts with a removed program's newest data
     routes               the program that last claimed a route; see `routes.LAST_CLAIM`
@@ -86,6 +87,8 @@ CODE: Final = "\0code/"
 STATES: Final = "\0states/"
 ENTRIES: Final = "\0entries/"
 SAVED_BY_AGENTS: Final = (STATES, ENTRIES)
+STAGED: Final = f"{ENTRIES}/"
+"""These keys are paged as entries are, but belong to no program's quota."""
 
 BEFORE: Final = "\0before/"
 UNDO: Final = "\0undo/"

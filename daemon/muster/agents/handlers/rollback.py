@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from muster.agents.handlers.restarts import RESTART_TIMEOUT_S, agent_program, while_stopped
 from muster.agents.handlers.stored_tasks import has_tasks, restart
 from muster.agents.stored.access import AgentStore, has_revision
-from muster.agents.stored.tasks import earlier_states
+from muster.agents.stored.tasks import earlier_states, end_import
 from muster.store.access import StoreAccess
 from muster.store.handlers.stored_records import StoredRecords
 from muster_protocol.agents.state import SAVED_STATES
@@ -128,6 +128,8 @@ async def _replace_by(
     entry = await records.read(PROGRAMS + name)
     present = await agent_program(records, name)
     check_basis(name, expected, present)
+    if not present.is_wanted:
+        await end_import(AgentStore(records.execute), name)
     after = replace(before, version=present.version + 1, is_wanted=True)
     changes = (
         Put(WITHDRAWN + name, encode(present.version)),

@@ -17,7 +17,7 @@ from muster.agents.handlers.restarts import (
     while_stopped,
 )
 from muster.agents.handlers.stored_tasks import agent_store, has_tasks, restart
-from muster.agents.stored import migration, sizes, transfer
+from muster.agents.stored import migration, sizes, tasks, transfer
 from muster.agents.stored.access import AgentStore
 from muster.control.requests import Caller, Handlers
 from muster.store.handlers.stored_records import StoredRecords, require_feature
@@ -52,7 +52,7 @@ class StateHandlers(Handlers[AgentHandlerContext]):
     """Answers requests about the saved states of agents, on one node."""
 
     async def programs_agents(self, params: p.AgentsParams, _caller: Caller) -> p.AgentsResult:
-        await agent_program(StoredRecords(self._node), params.name)
+        await self._whole_program(params.name)
         has_summaries = features.LIFE_CYCLE.in_cluster(self._node.cluster_version())
         return await sizes.agents(agent_store(self._node), params, has_summaries=has_summaries)
 
@@ -82,7 +82,8 @@ class StateHandlers(Handlers[AgentHandlerContext]):
         store = await self._store_for("an import")
         fields = {"program": params.name, "agents": len(params.pieces), "replace": params.replace}
         self._audit.command(caller, "state import", fields)
-        return await transfer.import_pieces(store, params, self._clock)
+        may_stage = features.STAGED_IMPORTS.in_cluster(self._node.cluster_version())
+        return await transfer.import_pieces(store, params, self._clock, may_stage=may_stage)
 
     async def states_migrate(self, params: p.AgentsParams, caller: Caller) -> s.MigrationPage:
         store = await self._store_for("a migration of all keys")
@@ -94,14 +95,21 @@ class StateHandlers(Handlers[AgentHandlerContext]):
         await require_feature(self._node, features.LIFE_CYCLE, use)
         return agent_store(self._node)
 
+    async def _whole_program(self, agent_name: str) -> Program:
+        """The program of an agent, once no import is halfway through replacing one."""
+        program = await agent_program(StoredRecords(self._node), agent_name)
+        if program.keyed and not program.is_wanted:
+            await tasks.finish_import(agent_store(self._node), agent_name.partition("/")[0])
+        return program
+
     def _calling(self) -> AgentCaller:
         if (calling := self._node.caller()) is None:
             raise Refused("unsupported", "the component `calling` is switched off on this node")
         return calling
 
     async def programs_state(self, params: p.ProgramParams, _caller: Caller) -> p.StateResult:
+        agent = _full_name(self._node, await self._whole_program(params.name), params.name)
         records = StoredRecords(self._node)
-        agent = _full_name(self._node, await agent_program(records, params.name), params.name)
         entry = await records.read(STATES + agent)
         saved = SAVED_STATES.decode(entry.value) if entry is not None else None
         if entry is None or saved is None or _is_blank(saved):
@@ -129,9 +137,9 @@ class StateHandlers(Handlers[AgentHandlerContext]):
         )
 
     async def programs_entries(self, params: p.EntriesParams, _caller: Caller) -> p.EntriesResult:
-        records = StoredRecords(self._node)
         name = params.name
-        start = entries_of(_full_name(self._node, await agent_program(records, name), name))
+        start = entries_of(_full_name(self._node, await self._whole_program(name), name))
+        records = StoredRecords(self._node)
         after = start + params.after if params.after else ""
         page = await records.execute(List(start + params.prefix, after))
         assert isinstance(page, Done), "a listing always succeeds"
@@ -145,7 +153,7 @@ class StateHandlers(Handlers[AgentHandlerContext]):
     async def programs_reset(self, params: p.ProgramParams, caller: Caller) -> DoneResult:
         agent_name = params.name
         records = await records_for_restart(self._node, params.name)
-        program = await agent_program(records, agent_name)
+        program = await self._whole_program(agent_name)
         name, _, key = agent_name.partition("/")
         agent = _full_name(self._node, program, agent_name) if key else name
         self._audit.command(caller, "state reset", {"agent": agent_name})

@@ -1,4 +1,4 @@
-"""Removals, resets and rollbacks, which the cluster finishes by itself.
+"""Removals, resets, rollbacks and the end of an import, which the cluster finishes by itself.
 
 Each takes many commits, or has to wait until the program's hosts have stopped it. So it begins with
 one transaction, which deletes or stops the program and stores a `StoredTask`. From then on, any
@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final, Literal
 
 from msgspec.structs import replace
 
+from muster.agents.stored import staging
 from muster.agents.stored.access import AgentStore, has_revision
 from muster.agents.stored.code import unused_code
 from muster_protocol.agents.expiry import IDLE
@@ -27,7 +28,16 @@ from muster_protocol.programs.agent_names import called_name
 from muster_protocol.programs.last_lines import LAST_LINES
 from muster_protocol.programs.member_jobs import RUNS
 from muster_protocol.programs.plans import check_basis
-from muster_protocol.store.commands import Delete, Deleted, KeyValue, Purge, Put, Transaction
+from muster_protocol.store.commands import (
+    Delete,
+    Deleted,
+    Done,
+    KeyValue,
+    List,
+    Purge,
+    Put,
+    Transaction,
+)
 from muster_protocol.store.deletions import TASKS
 
 if TYPE_CHECKING:
@@ -43,12 +53,14 @@ _DIRECTORIES: Final = (r.HISTORY, RUNS, LAST_LINES, r.MOVES, r.BEFORE, r.APART, 
 
 class StoredTask(r.Record, frozen=True, kw_only=True):
     """`then`: the program's record at the end; None for a removal. `has_shards`: the removed
-    program can save new agents until it has ended. `code`: the digests that may become unused."""
+    program can save new agents until it has ended. `code`: the digests that may become unused.
+    `agent`: the full name of the one that an import replaces (`staging`)."""
 
-    kind: Literal["removal", "reset", "rollback"]
+    kind: Literal["removal", "reset", "rollback", "import"]
     then: r.Program | None = None
     has_shards: bool = False
     code: tuple[str, ...] = ()
+    agent: str = ""
 
 
 STORED_TASKS: Final[Decoder[StoredTask]] = Decoder(StoredTask)
@@ -107,6 +119,27 @@ async def finish(store: AgentStore, name: str, clock: Clock, *, within_s: float)
     return True
 
 
+async def finish_import(store: AgentStore, name: str) -> bool:
+    """Finish replacing an agent of this program. Returns whether that was under way."""
+    was_under_way = False
+    while entry := await store.read(TASKS + name):
+        if STORED_TASKS.decode(entry.value).kind != "import":
+            break
+        was_under_way = True
+        await _Step(store, entry).take()
+    return was_under_way
+
+
+async def end_import(store: AgentStore, name: str) -> None:
+    """Call this before a stopped class starts. It finishes replacing an agent, and deletes the
+    pieces of those whose import was interrupted."""
+    await finish_import(store, name)
+    prefix = f"{r.STAGED}{name}/"
+    staged = await store.execute(List(prefix, limit=1))
+    if isinstance(staged, Done) and staged.entries:
+        await staging.discard(store, prefix, (has_revision(TASKS + name, 0),))
+
+
 class _Step:
     """One step of the task in `entry`."""
 
@@ -125,6 +158,9 @@ class _Step:
         """Returns False if the task has to wait for the program's hosts."""
         name = self._name
         task = self._task
+        if task.kind == "import":
+            await staging.move_some(self._store, self._entry, task.agent)
+            return True
         program = await self._store.read(r.PROGRAMS + name)
         if (program.revision if program else 0) != self._program_revision:
             # A later command has changed the program, and that counts.
@@ -150,7 +186,9 @@ class _Step:
     async def _purge(self, *directories: str) -> bool:
         """Delete some of the agents' data, and of these directories. Returns whether all is gone.
         The states go before the entries, which mean nothing without them."""
-        prefixes = [f"{each}{self._name}/" for each in (*directories, r.STATES, r.ENTRIES)]
+        prefixes = [
+            f"{each}{self._name}/" for each in (*directories, r.STATES, r.ENTRIES, r.STAGED)
+        ]
         purge = Purge(self._guards, (*prefixes, r.entries_of(self._name)))
         result = await self._store.execute(purge)
         return isinstance(result, Deleted) and not result.more

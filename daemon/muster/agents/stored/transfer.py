@@ -4,9 +4,10 @@ An export reads each agent as one save has left it, while the class runs. An imp
 stopped, because a shard caches its agents and their due times. Each of its writes has the condition
 that the program is unchanged.
 
-An agent that exceeds one commit stays blank and has the `PURGE_MARKER` until its last piece. So
-after an interrupted import, no agent runs with a part of its entries. Nor does it start empty: its
-code is `IMPORTING`, so it refuses calls until it is imported again or reset.
+An agent that exceeds one commit is imported through `staging`. Before cluster version 8, it instead
+stays blank and has the `PURGE_MARKER` until its last piece. So after an interrupted import, no
+agent runs with a part of its entries. Nor does it start empty: its code is `IMPORTING`, so it
+refuses calls until it is imported again or reset.
 """
 
 from __future__ import annotations
@@ -18,16 +19,24 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
+from muster.agents.stored import staging
 from muster.agents.stored.access import AgentStore, concurrently, has_revision
-from muster.agents.stored.tasks import POLL_INTERVAL_S
+from muster.agents.stored.staging import ALL_ENTRIES, BLANK
+from muster.agents.stored.tasks import POLL_INTERVAL_S, StoredTask, finish_import
 from muster_protocol.agents.entries import PURGE_MARKER
 from muster_protocol.agents.export_lines import ExportedAgent, check_agent
-from muster_protocol.agents.state import IMPORTING, SAVED_STATES, SavedState
+from muster_protocol.agents.state import SAVED_STATES
 from muster_protocol.base.wire.framing import encode
-from muster_protocol.control.states import AgentPiece, ImportParams, PiecesResult, pieces_of
+from muster_protocol.control.states import (
+    PIECE_BYTES_MAX,
+    AgentPiece,
+    ImportParams,
+    PiecesResult,
+    pieces_of,
+)
 from muster_protocol.errors import Refused
 from muster_protocol.programs.agent_names import called_name, key_of, shard_of
-from muster_protocol.programs.records import STATES, entries_of
+from muster_protocol.programs.records import STATES, entries_of, record_bytes
 from muster_protocol.store.commands import (
     AgentSummary,
     BulkTransaction,
@@ -38,6 +47,7 @@ from muster_protocol.store.commands import (
     Measured,
     Put,
     Summarize,
+    Transaction,
 )
 from muster_protocol.store.deletions import TASKS
 from muster_protocol.store.usage import ENTRY_BYTES
@@ -54,14 +64,11 @@ GROUP_BYTES: Final = 1024 * 1024
 STOPPED_WITHIN_S: Final = 25.0
 """A host that has died holds its shards for 12 s."""
 
-_BLANK: Final = encode(SavedState(0, IMPORTING, b""))
-_ALL_ENTRIES: Final = (("", "\U0010ffff"),)
-
 
 async def export(store: AgentStore, name: str) -> AsyncGenerator[AgentPiece]:
     """The pieces of all agents of a class. Errors: Refused."""
     _, at_start = await store.keyed_class(name)
-    if await store.read(TASKS + name) is not None:
+    if not await finish_import(store, name) and await store.read(TASKS + name) is not None:
         raise Refused("conflict", f"a reset or rollback of {name} is under way: muster state list")
     page = first_page = await store.summaries(Summarize(f"{name}/"))
     while True:
@@ -100,6 +107,9 @@ async def _read_agent(store: AgentStore, agent: str) -> list[AgentPiece]:
     for _ in range(READS_MAX):
         listed = await store.listing(prefix)
         state = await store.read(STATES + agent)
+        if state is not None and state.value == BLANK:
+            await finish_import(store, agent.partition("/")[0])
+            state = await store.read(STATES + agent)
         if state is None or _is_blank(state.value):
             return []
         if state.revision <= listed.revision:  # each save of an entry also writes the state
@@ -110,11 +120,13 @@ async def _read_agent(store: AgentStore, agent: str) -> list[AgentPiece]:
     raise Refused("conflict", f"{reason}: stop the program for the export")
 
 
-async def import_pieces(store: AgentStore, params: ImportParams, clock: Clock) -> PiecesResult:
+async def import_pieces(
+    store: AgentStore, params: ImportParams, clock: Clock, *, may_stage: bool = True
+) -> PiecesResult:
     """Store pieces in a stopped class. Errors: Refused, UsageError."""
     name = params.name
     for piece in params.pieces:
-        check_agent(ExportedAgent(piece.key, piece.saved or _BLANK, piece.entries))
+        check_agent(ExportedAgent(piece.key, piece.saved or BLANK, piece.entries))
     program, is_unchanged = await store.keyed_class(name)
     if program.is_wanted:
         raise Refused("conflict", f"an import needs {name} stopped: muster stop {name}")
@@ -123,56 +135,130 @@ async def import_pieces(store: AgentStore, params: ImportParams, clock: Clock) -
         if clock.now() >= deadline:
             raise Refused("conflict", f"{name} has not stopped yet: muster ps {name}")
         await clock.sleep(POLL_INTERVAL_S)
-    guards = (is_unchanged, has_revision(TASKS + name, 0))
-    write = functools.partial(_write_piece, store, params, guards)
-    revisions = await concurrently(write, params.pieces)
-    keys = (piece.key for piece in params.pieces)
-    return PiecesResult(revisions=dict(zip(keys, revisions, strict=True)))
+    await finish_import(store, name)
+    writer = _Writer(store, params, is_unchanged, may_stage=may_stage)
+    # The later pieces of large agents go one by one, because a class has one task at a time.
+    later = [piece for piece in params.pieces if may_stage and params.continues.get(piece.key)]
+    revisions = {piece.key: await writer.stage(piece) for piece in later}
+    rest = [piece for piece in params.pieces if piece.key not in revisions]
+    written = await concurrently(writer.write, rest)
+    revisions |= zip((piece.key for piece in rest), written, strict=True)
+    return PiecesResult(revisions=revisions)
 
 
-async def _write_piece(
-    store: AgentStore, params: ImportParams, guards: tuple[Condition, ...], piece: AgentPiece
-) -> int:
-    """Returns the revision of the piece; 0 if its agent exists, and stays."""
-    agent = f"{params.name}/{shard_of(piece.key)}/{piece.key}"
-    found = await store.execute(Get(STATES + agent))
-    expected = params.continues.get(piece.key, 0)
-    is_first = not expected
-    if is_first and isinstance(found, Done) and found.entry is not None:
-        if not (params.replace or _is_blank(found.entry.value)):
-            return 0
-        expected = found.entry.revision
-        if not piece.saved:
-            await _check_space(store, params.name, agent, piece)
-    # The replies are not imported, so a call that is retried from before has an unknown outcome.
-    saved = SAVED_STATES.decode(piece.saved or _BLANK)
-    saved = replace(saved, epoch=0, answers={}, forgotten=found.revision)
-    revision = await store.commit(
-        BulkTransaction(
-            conditions=(*guards, has_revision(STATES + agent, expected)),
-            state=Put(STATES + agent, encode(saved)),
-            prefix=entries_of(agent),
-            ranges=_ALL_ENTRIES if is_first else (),
-            values={**piece.entries, PURGE_MARKER: b"" if piece.saved else b"1"},
+class _Writer:
+    """Writes the pieces of one request. `is_unchanged`: the condition for the program's record."""
+
+    def __init__(
+        self, store: AgentStore, params: ImportParams, is_unchanged: Condition, *, may_stage: bool
+    ) -> None:
+        self._store = store
+        self._params = params
+        self._name = params.name
+        self._guards = (is_unchanged, has_revision(TASKS + params.name, 0))
+        self._may_stage = may_stage
+
+    async def write(self, piece: AgentPiece) -> int:
+        """Returns the revision of the piece; 0 if its agent exists, and stays."""
+        agent = self._agent_of(piece)
+        found = await self._store.execute(Get(STATES + agent))
+        existing = found.entry if isinstance(found, Done) else None
+        expected = self._params.continues.get(piece.key, 0)
+        is_first = not expected
+        if is_first and existing is not None:
+            if not (self._params.replace or _is_blank(existing.value)):
+                return 0
+            expected = existing.revision
+        if is_first and not piece.saved:
+            size = _stored_size(agent, piece.total_entries + 2, piece.total_bytes)
+            if self._may_stage:
+                await staging.discard(self._store, staging.directory_of(agent), self._guards)
+                await self._check_space(agent, size, beside=size + min(size, PIECE_BYTES_MAX))
+                return await self.stage(piece)
+            if existing is not None:
+                await self._check_space(agent, size)
+        return await self._commit(
+            BulkTransaction(
+                conditions=(*self._guards, has_revision(STATES + agent, expected)),
+                state=Put(STATES + agent, _imported(piece.saved or BLANK, found.revision)),
+                prefix=entries_of(agent),
+                ranges=ALL_ENTRIES if is_first else (),
+                values={**piece.entries, PURGE_MARKER: b"" if piece.saved else b"1"},
+            )
         )
-    )
-    if not revision:
-        raise Refused("conflict", f"somebody has changed {params.name} during the import")
-    return revision
+
+    async def stage(self, piece: AgentPiece) -> int:
+        """Stage a piece of a large agent, and replace the agent after its last one. Returns the
+        revision of the piece."""
+        agent = self._agent_of(piece)
+        key = staging.head_of(agent)
+        expected = self._params.continues.get(piece.key, 0)
+        found = await self._store.execute(Get(key))
+        head = found.entry if isinstance(found, Done) else None
+        if expected and not (head and head.revision == expected and head.value.isdigit()):
+            raise self._conflict()
+        size = int(head.value) if head and expected else 0
+        data_bytes = sum(len(name.encode()) + len(value) for name, value in piece.entries.items())
+        size += _stored_size(agent, len(piece.entries), data_bytes)
+        value = str(size).encode()
+        if piece.saved:
+            value = _imported(piece.saved, found.revision)
+            await self._check_space(agent, size + _stored_size(agent, 2, len(value)), beside=0)
+        conditions = (*self._guards, has_revision(key, expected))
+        prefix = staging.staged_entries_of(agent)
+        revision = await self._commit(
+            BulkTransaction(conditions, Put(key, value), prefix, (), piece.entries)
+        )
+        if piece.saved:
+            await self._replace(agent, has_revision(key, revision))
+        return revision
+
+    async def _replace(self, agent: str, is_staged: Condition) -> None:
+        program, is_unchanged = await self._store.keyed_class(self._name)
+        changes = (
+            Put(is_unchanged.key, record_bytes(program)),
+            Put(TASKS + self._name, encode(StoredTask(kind="import", agent=agent))),
+            Put(STATES + agent, BLANK),
+        )
+        revision = await self._commit(Transaction((*self._guards, is_staged), changes))
+        self._guards = (has_revision(is_unchanged.key, revision), self._guards[1])
+        await finish_import(self._store, self._name)
+
+    async def _check_space(self, agent: str, size: int, *, beside: int | None = None) -> None:
+        """Refuse an agent of this size before the existing one is deleted. `beside`: the bytes that
+        the store needs while it still has that one. Errors: Refused."""
+        measured = await self._store.execute(Measure())
+        assert isinstance(measured, Measured), "a read always succeeds"
+        existing = (await self._store.summaries(Summarize(agent, limit=1))).agents
+        growth = size - sum(each.stored_bytes for each in existing if each.agent == agent)
+        stays = f"so {called_name(agent)} stays as it is"
+        name = self._name
+        if measured.programs.get(name, 0) + growth > measured.quotas.get(name, math.inf):
+            raise Refused("full", f"the import would exceed the quota, {stays}: raise --quota")
+        if measured.store_bytes + (growth if beside is None else beside) > measured.store_bytes_max:
+            raise Refused(
+                "full", f"the import would not fit the store, {stays}: muster store limit"
+            )
+
+    async def _commit(self, operation: Transaction | BulkTransaction) -> int:
+        if not (revision := await self._store.commit(operation)):
+            raise self._conflict()
+        return revision
+
+    def _conflict(self) -> Refused:
+        return Refused("conflict", f"somebody has changed {self._name} during the import")
+
+    def _agent_of(self, piece: AgentPiece) -> str:
+        return f"{self._name}/{shard_of(piece.key)}/{piece.key}"
 
 
-async def _check_space(store: AgentStore, name: str, agent: str, first: AgentPiece) -> None:
-    """The first piece deletes the existing agent, so all pieces must fit. Errors: Refused."""
-    measured = await store.execute(Measure())
-    assert isinstance(measured, Measured), "a read always succeeds"
-    existing = (await store.summaries(Summarize(agent, limit=1))).agents
-    overhead = (first.total_entries + 2) * (len(entries_of(agent).encode()) + ENTRY_BYTES)
-    growth = first.total_bytes + overhead - sum(each.stored_bytes for each in existing)
-    stays = f"so {called_name(agent)} stays as it is"
-    if measured.programs.get(name, 0) + growth > measured.quotas.get(name, math.inf):
-        raise Refused("full", f"the import would exceed the quota, {stays}: raise --quota")
-    if measured.store_bytes + growth > measured.store_bytes_max:
-        raise Refused("full", f"the import would not fit the store, {stays}: muster store limit")
+def _imported(saved: bytes, revision: int) -> bytes:
+    """No replies are imported, so a call that is retried from before has an unknown outcome."""
+    return encode(replace(SAVED_STATES.decode(saved), epoch=0, answers={}, forgotten=revision))
+
+
+def _stored_size(agent: str, entries: int, data_bytes: int) -> int:
+    return data_bytes + entries * (len(entries_of(agent).encode()) + ENTRY_BYTES)
 
 
 def _is_blank(value: bytes) -> bool:

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from muster.agents.stored.tasks import STORED_TASKS
+from muster.agents.stored.access import AgentStore
+from muster.agents.stored.tasks import STORED_TASKS, end_import
 from muster.store.handlers.stored_records import StoredRecords
 from muster_protocol.errors import Refused
 from muster_protocol.programs.records import Program
@@ -26,9 +27,11 @@ async def refuse_unfinished_restore(
     records: StoredRecords, name: str, program: Program | None
 ) -> None:
     """Call this before a program is started or changed. Errors: Refused if it has only a part of
-    its data, which is also the case during a reset."""
+    its data, which is also the case during a reset. An import is brought to its end instead."""
     if program is None or program.is_wanted:
         return
+    if program.keyed:
+        await end_import(AgentStore(records.execute), name)
     task = await records.read(TASKS + name)
     if task is not None and STORED_TASKS.decode(task.value).kind == "reset":
         raise Refused("conflict", f"the reset of {name} is under way, and starts it at its end")

@@ -8,7 +8,7 @@ from muster_protocol.agents.queue import is_unfinished
 from muster_protocol.agents.state import SAVED_STATES
 from muster_protocol.errors import RemoteError
 from muster_protocol.programs.agent_names import program_of_key
-from muster_protocol.programs.records import ENTRIES, STATES
+from muster_protocol.programs.records import ENTRIES, STAGED, STATES
 from muster_protocol.store.commands import KeyValue
 from muster_protocol.store.pages import PAGED
 
@@ -25,7 +25,7 @@ class Tally:
     def count(self, item: KeyValue) -> bool:
         """Count an entry. False if it is a record of the cluster instead."""
         if item.key.startswith(ENTRIES):
-            if is_unfinished(item.value):
+            if is_unfinished(item.value) and not item.key.startswith(STAGED):
                 self.queued[program_of_key(item.key.removeprefix(ENTRIES))] += 1
         elif item.key.startswith(STATES):
             self.agents += 1

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
+import functools
+import itertools
 import json
 import math
 
@@ -11,13 +14,16 @@ import trio
 
 import muster
 from muster.agents.process.keyed import KeyedRun
+from muster.agents.stored import transfer
+from muster.agents.stored.access import AgentStore
 from muster.client.errors import Conflict
 from muster.testing import Cluster
 from muster_protocol.agents.expiry import IDLE, IDLE_MARKS
 from muster_protocol.agents.link import ExpireAgents
-from muster_protocol.errors import UsageError
+from muster_protocol.errors import Refused, UsageError
 from muster_protocol.programs.agent_names import shard_of
-from muster_protocol.programs.records import STATES
+from muster_protocol.programs.records import STAGED, STATES
+from muster_protocol.store.commands import List
 
 pytestmark = pytest.mark.slow
 
@@ -223,9 +229,77 @@ async def test_an_import_restores_an_export_and_overwrites_only_if_asked(autojum
         assert await cluster.agent("chat", "large").call("count") == 2_700
 
 
-async def test_an_interrupted_import_leaves_no_half_agent(autojump_clock):
-    entries = dict.fromkeys(map(str, range(2_500)), 1)
-    lines = [json.dumps({"key": "large", "state": {"turns": 1}, "entries": entries})]
+def large_line(key, turns, names):
+    entries = dict.fromkeys(map(str, names), turns)
+    return json.dumps({"key": key, "state": {"turns": turns}, "entries": entries})
+
+
+def data_in(lines):
+    return {line["key"]: (line["state"], line["entries"]) for line in map(json.loads, lines)}
+
+
+@pytest.mark.parametrize("starts", [True, False])
+async def test_an_interrupted_import_leaves_each_agent_all_old_or_all_new(
+    autojump_clock, monkeypatch, starts
+):
+    """The import is interrupted before each of its writes in turn."""
+    old = [large_line("anna", 1, range(1_200))]
+    new = [large_line("anna", 2, range(500, 2_600)), large_line("bob", 2, range(1_100))]
+    commit = AgentStore.commit
+    outcomes = set()
+    async with Cluster(Chat) as cluster:
+        for writes in itertools.count():
+            await cluster.programs.stop("chat")
+            await cluster.states.import_lines("chat", old, replace=True)
+            left = iter(range(writes))
+
+            async def commit_some(store, operation, left=left):
+                if next(left, None) is None:
+                    raise Refused("not-quorate", "the quorum is lost")
+                return await commit(store, operation)
+
+            with monkeypatch.context() as patch, contextlib.suppress(muster.MusterError):
+                patch.setattr(AgentStore, "commit", commit_some)
+                await cluster.states.import_lines("chat", new, replace=True)
+                break
+            if starts:
+                await cluster.programs.start("chat")
+                assert await cluster.agent("chat", "anna").call("count") in (1_200, 2_100)
+                assert not cluster._store.applied.read(List(STAGED)).entries
+            found = data_in(await exported(cluster))
+            outcomes.add([data_in(old), data_in(new[:1]), data_in(new)].index(found))
+            if "bob" in found:
+                break
+    assert outcomes == {0, 1, 2}
+
+
+async def test_an_import_replaces_agents_with_the_largest_entries_and_keys(autojump_clock):
+    entries = {f"{number}".ljust(256, "k"): "v" * 250_000 for number in range(12)}
+    async with Cluster(Chat) as cluster:
+        await cluster.programs.stop("chat")
+        for turns in (1, 2):
+            agents = [{"key": key, "state": {"turns": turns}} for key in ("a" * 255, "a" * 256)]
+            lines = [json.dumps(agent | {"entries": entries}) for agent in agents]
+            await cluster.states.import_lines("chat", lines, replace=True)
+            assert data_in(await exported(cluster)) == data_in(lines)
+            entries.popitem()
+
+
+async def test_a_replaced_agent_counts_only_once_against_the_quota(autojump_clock):
+    async with Cluster(Chat) as cluster:
+        await cluster.programs.stop("chat")
+        await cluster.set_quota("chat", 300_000)
+        for turns in (1, 2):
+            lines = [large_line("anna", turns, range(2_500))]
+            await cluster.states.import_lines("chat", lines, replace=True)
+        assert data_in(await exported(cluster)) == data_in(lines)
+        assert (await cluster.states.usage()).programs[0].stored_bytes > 200_000
+
+
+async def test_an_import_into_an_older_cluster_leaves_no_half_agent(autojump_clock, monkeypatch):
+    unstaged = functools.partial(transfer.import_pieces, may_stage=False)
+    monkeypatch.setattr(transfer, "import_pieces", unstaged)
+    lines = [large_line("large", 1, range(2_500))]
     async with Cluster(Chat) as cluster:
         await cluster.programs.stop("chat")
         await cluster.set_quota("chat", 150_000)
