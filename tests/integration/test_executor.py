@@ -232,6 +232,14 @@ def test_calls_that_wait_for_their_own_pool_need_one_process_for_each_level(pool
     assert len(set(pids)) <= 2 * 5
 
 
+def test_an_endless_recursion_of_nested_calls_fails(pool: Executor) -> None:
+    def descend() -> None:
+        with library.Client() as cluster, cluster.executor("pool") as inner:
+            inner.submit(descend).result()
+
+    assert "nested over 64 deep" in str(pool.submit(descend).exception(8 * IN_TIME_S))
+
+
 def test_joblib_uses_the_pool_from_within_its_calls(pool: Executor) -> None:
     def total(count: int) -> int:
         joblib = importlib.import_module("joblib")

@@ -40,6 +40,7 @@ from muster_protocol.agents.jobs import EndedJob, JobRow, NewJob, QueueView, Tak
 from muster_protocol.agents.queue import (
     ENDED_MAX,
     JOB_BYTES_MAX,
+    KINDS_MAX,
     TEXT_MAX,
     JobQueue,
     LargeJob,
@@ -179,10 +180,14 @@ class Queue(Agent):
             bytes_max=BYTES_MAX,
             backoff_s=self.backoff.longest_s,
             time_limit_s=self.time_limit_s or math.inf,
+            kinds_max=self._kinds_max(),
         )
         self._entries = self.own_entries.encoded
         self._jobs = JobQueue(self._entries, rules)
         self._jobs.refresh_index(at)
+
+    def _kinds_max(self) -> int:
+        return KINDS_MAX
 
     # --- actions ----------------------------------------------------------------------------------
 

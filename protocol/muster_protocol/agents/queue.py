@@ -95,6 +95,7 @@ class QueuePolicy(msgspec.Struct, frozen=True):
     bytes_max: int
     backoff_s: Callable[[int], float]
     time_limit_s: float = inf
+    kinds_max: int = KINDS_MAX
 
 
 class _Job(msgspec.Struct, frozen=True, array_like=True):
@@ -244,8 +245,9 @@ class JobQueue:
             return
         if len(data) > JOB_BYTES_MAX:
             self._check_large(len(data))
-        if kind not in self._waiting and len(self._waiting) >= KINDS_MAX:
-            raise UsageError(f"{kind!r} is a new kind of job, and a queue has {KINDS_MAX} at most")
+        kinds_max = self._rules.kinds_max
+        if kind not in self._waiting and len(self._waiting) >= kinds_max:
+            raise UsageError(f"{kind!r} is a new kind of job, and a queue has {kinds_max} at most")
         for name, (used, limit) in self.usage.items():
             if used >= limit:
                 raise Refused("full", f"the queue is full: it has {used} {name}, and {limit} fit")

@@ -45,6 +45,10 @@ class PoolQueue(Queue):
         self._leases: dict[str, tuple[frozenset[str] | None, float]] = {}
         """By executor: the inputs that it retains, or None before its first report, and when."""
 
+    def _kinds_max(self) -> int:
+        """Each process that submits nested jobs has a kind, and a pool may have any number."""
+        return self.jobs_max
+
     @action
     def add(self, jobs: dict[str, Any]) -> list[str]:
         """Put these jobs, as far as they fit into one save and into the queue. Returns their ids.

@@ -31,7 +31,7 @@ from muster_protocol.agents.batches import (
     Collected,
     Returned,
 )
-from muster_protocol.agents.queue import JOB_BYTES_MAX
+from muster_protocol.agents.queue import JOB_BYTES_MAX, KINDS_MAX
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.errors import Refused, UsageError
 
@@ -104,6 +104,18 @@ def test_the_queue_drops_only_the_jobs_of_a_silent_executor() -> None:
             await cluster.clock.sleep(2 * ABANDONED_AFTER_S)
             news = await queue.call("collect", executor="alive", fetched=[], expected=["alive-1"])
             assert news["missing"] == ["alive-1"]
+
+    simulate(scenario)
+
+
+def test_a_queue_takes_the_nested_jobs_of_any_number_of_processes() -> None:
+    async def scenario() -> None:
+        async with Cluster(queue=PoolQueue) as cluster:
+            queue = cluster.agent("queue")
+            for number in range(KINDS_MAX + 1):
+                await queue.call("add", jobs={f"p{number}.e-1": 0})
+            taken = await queue.call("take", kinds=[f"p{KINDS_MAX}"])
+            assert [job["id"] for job in taken] == [f"p{KINDS_MAX}.e-1"]
 
     simulate(scenario)
 
