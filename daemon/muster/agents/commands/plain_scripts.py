@@ -19,8 +19,12 @@ WITHOUT_AGENTS: Final = sys.stdlib_module_names | {
 }
 """The packages from which scripts usually take their base classes."""
 
-MAKERS: Final = ("Agent", "Variable", "new_class", "make_dataclass", "exec", "__module__")
+MAKERS: Final = ("new_class", "make_dataclass", "__module__")
 """With these names, a file can make or adopt an agent without a class statement."""
+
+BASES: Final = ("Agent", "Variable")
+"""A file that imports muster may give these to a function that makes a class. In other files, they
+belong to other packages, such as those for language models."""
 
 
 def may_have_agent(tree: ast.Module, own_modules: Collection[str] = ()) -> bool:
@@ -28,7 +32,9 @@ def may_have_agent(tree: ast.Module, own_modules: Collection[str] = ()) -> bool:
     are sent with it, whose functions may make one."""
     nodes = list(ast.walk(tree))
     imports = list(_imports(nodes))
-    if any(package in own_modules for _, package in imports) or any(map(_makes_class, nodes)):
+    packages = {package for _, package in imports}
+    makers = MAKERS + BASES if "muster" in packages else MAKERS
+    if not packages.isdisjoint(own_modules) or any(_makes_class(node, makers) for node in nodes):
         return True
     unknown = {name for name, package in imports if package not in WITHOUT_AGENTS}
     unknown.update(filter(None, map(_bound_name, nodes)))
@@ -62,12 +68,12 @@ def _bound_name(node: ast.AST) -> str:
     return ""
 
 
-def _makes_class(node: ast.AST) -> bool:
+def _makes_class(node: ast.AST, makers: Collection[str]) -> bool:
     match node:
-        case ast.Call(ast.Name("type"), [_, _, _]):
+        case ast.Call(ast.Name("type"), [_, _, _]) | ast.Name("exec"):
             return True
         case ast.Name(name) | ast.Attribute(_, name):
-            return name in MAKERS
+            return name in makers
     return False
 
 

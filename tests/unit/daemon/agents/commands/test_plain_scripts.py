@@ -22,6 +22,8 @@ SCRIPTS = [
     "from collections import namedtuple\nclass Row(namedtuple('Row', 'a')):\n  pass",
     "from typing import Generic, TypeVar\nT = TypeVar('T')\nclass Box(Generic[T]):\n  pass",
     "from pydantic import BaseModel\nclass Row(BaseModel):\n  pass\nprint(type(Row))",
+    "from pydantic_ai import Agent\nAgent('a model').run_sync('pay the refunds')",
+    "import sqlmodel\nsqlmodel.Session().exec('delete from invoices')",
 ]
 
 IN_DOUBT = [
@@ -35,6 +37,8 @@ IN_DOUBT = [
     "import shop\n@shop.agent\nclass Cart:\n  pass",
     "import shop\nclass Cart(metaclass=shop.Meta):\n  pass",
     "import shop\nCart = type('Cart', (shop.Base,), {})",
+    "import muster, shop\nCart = shop.make(muster.Agent, __name__)",
+    "exec(open('cart.txt').read())",
     "from shop import Cart\nCart.__module__ = __name__",
     "def make(base):\n  class Cart(base):\n    pass\n  return Cart",
     "try:\n  from shop import Queue\nexcept OSError:\n  from queue import Queue\nclass J(Queue): 0",
