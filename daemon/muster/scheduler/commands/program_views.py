@@ -12,7 +12,6 @@ from msgspec.structs import replace
 from muster.control.cli.render import VALUE_SHOWN, Block, Styled, Table, age
 from muster_protocol.programs.reasons import LOADS, Plain, cause_of, code_of
 from muster_protocol.programs.records import Container, Task
-from muster_protocol.programs.removal import rollback_warning
 from muster_protocol.programs.workloads import (
     Address,
     Agent,
@@ -302,6 +301,8 @@ def rollback_command(name: str, number: int, good: int) -> str:
 
 def way_back(name: str, program: Program | None, number: int, good: int) -> str:
     """The hint for a failed version."""
+    from muster_protocol.programs.removal import rollback_warning
+
     command = rollback_command(name, number, good)
     return f"{command} returns to version {good}{rollback_warning(program)}"
 
