@@ -223,7 +223,7 @@ def changed(
     if are_agents and len({(program.keyed, program.everywhere) for program in both}) > 1:
         raise UsageError(
             "with other keys or with `everywhere`, its agents would not find their states: run it "
-            "under another name, or remove it first"
+            f"under another name, or remove it first{removal_warning(before)}"
         )
     is_alike = before.is_wanted and not (restart or has_new_files)
     is_alike &= routed_ports(wanted) == routed_ports(before)

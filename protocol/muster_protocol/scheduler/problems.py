@@ -23,6 +23,7 @@ from muster_protocol.programs.exchange import HostData, MemberPhase, Phase
 from muster_protocol.programs.ingress import is_ingress
 from muster_protocol.programs.reasons import FAILED_LOADS, LOADS, Code, code_of
 from muster_protocol.programs.records import DataRules, Fence, Origin, Program
+from muster_protocol.programs.removal import deleted_with
 from muster_protocol.programs.schedule import next_run, run_due
 from muster_protocol.programs.workloads import is_agent
 from muster_protocol.scheduler.gpus import is_queued
@@ -234,7 +235,8 @@ def _of_failures(program: Program, instance: InstanceView, wall: float) -> Itera
         text = f"the last run of {name} has failed"
         if not program.has_schedule:
             text = f"the job {name} has failed"
-            next_step = f"{next_step} {name}; then: muster restart {name}, or rm"
+            last = "restart" if deleted_with(program) else f"restart {name}, or rm"
+            next_step = f"{next_step} {name}; then: muster {last}"
         yield _problem(instance, Severity.WARNING, text, next_step, since)
 
 

@@ -77,7 +77,7 @@ def _why_it_stays(
     if not rollout.is_new:  # only options have changed
         return ""
     if is_agent(program.task):
-        return f"it may have saved a state: see muster rollback {name}"
+        return f"it may have saved a state, which muster rollback {name} may discard"
     if program.task.volume:
         has_good_data = all(
             _has_good_data(name, rollout, allocation, manifest) for allocation in allocations

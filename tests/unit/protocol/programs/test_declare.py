@@ -366,7 +366,7 @@ def test_agents_never_lose_sight_of_their_states(wanted: Program) -> None:
     how = {"has_new_files": False, "restart": False, "wall": 1.0}
     single = Program(task=AGENT)
     for before, after in ((single, wanted), (wanted, single)):
-        with pytest.raises(UsageError, match="would not find their states"):
+        with pytest.raises(UsageError, match=r"not find their states.*which deletes"):
             changed(before, after, **how)
     assert changed(single, replace(single, replicas=2), **how).replicas == 2
 
