@@ -39,6 +39,8 @@ def classify_absence(member: MemberView) -> Absence | None:
         return Absence(f"{member.name} was stopped", "it was stopped", start)
     no_daemon = is_off(member)
     reason = REASONS[REFUSED] if no_daemon else f"nothing answers at {member.address}"
+    if no_daemon and _is_test_host(str(member.address)):  # its machine is this one
+        reason = "musterd does not run there"
     if member.state is MemberState.SUSPECT:
         fix = "wait ten seconds: it is back by then, or has failed"
         return Absence(f"{member.name} may have failed: {reason}", reason, fix)
@@ -102,10 +104,14 @@ def is_off(member: MemberView) -> bool:
 
 def start_on(hosts: Mapping[str, str]) -> str:
     """The fix if no daemon runs on these hosts. `hosts`: their addresses, by name."""
-    if all(address.startswith("127.") for address in hosts.values()):
-        # Only a test cluster has such addresses.
+    if all(map(_is_test_host, hosts.values())):
         return f"muster dev revive {' '.join(sorted(hosts))}"
     return f"on {', '.join(sorted(hosts))}: systemctl start musterd"
+
+
+def _is_test_host(address: str) -> bool:
+    """Only a test cluster has members on loopback."""
+    return address.startswith("127.")
 
 
 def check_host(address: str) -> str:

@@ -19,6 +19,7 @@ from muster.worker.check_commands import CHECK_TIMEOUT_S
 from muster.worker.drivers import Drivers
 from muster.worker.health import RunCommand, try_once
 from muster.worker.host.addresses import Addresses
+from muster.worker.instances import for_test_cluster
 from muster_protocol.programs.exchange import CheckProgram, Fit
 from muster_protocol.programs.reasons import Code, Plain, Reason, with_text
 from muster_protocol.programs.records import Task
@@ -70,7 +71,8 @@ class Admission(msgspec.Struct, eq=False, kw_only=True):
                         break
         finally:
             del self._began[program]
-        return check.reply(with_text(reason, str(reason)[:REASON_CHARS_MAX]), runs_unit=runs_unit)
+        text = for_test_cluster(str(reason), section.data_below)
+        return check.reply(with_text(reason, text[:REASON_CHARS_MAX]), runs_unit=runs_unit)
 
     async def _evaluate(self, check: CheckProgram) -> tuple[Reason, bool]:
         """Why this host cannot run a program, and whether the program's unit runs here already."""

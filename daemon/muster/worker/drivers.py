@@ -127,7 +127,7 @@ class Drivers(msgspec.Struct, eq=False, kw_only=True):
     async def why_not_podman(self, task: Task) -> Reason:
         """Why this host cannot run a container, give a group its network, or serve their routes."""
         reason = await self.containers.why_not(task, self.section())
-        address = self.containers.host_address
+        address = self.commands.host_address
         here = self.is_running(ingress.NAME) and not self.is_running(ingress.FRONT)
         return reason or Plain(await self.attachments.why_no_route(task, address, has_ingress=here))
 
@@ -214,14 +214,14 @@ class IngressDriver(CommandDriver):
         """The settings with the address on which it listens here. Errors: UsageError."""
         settings = ingress.settings_of(task)
         if settings.listen == ingress.CLUSTER_ADDRESS:
-            return replace(settings, listen=self.host.containers.host_address)
+            return replace(settings, listen=self.host.commands.host_address)
         return settings
 
 
 class PostgresDriver(CommandDriver):
     async def why_not(self, check: CheckProgram) -> Reason:
         host = self.host
-        address = host.containers.host_address
+        address = host.commands.host_address
         allowed = host.section().addresses
         return Plain(await why_no_postgres(check, host.commands, host.processes, address, allowed))
 

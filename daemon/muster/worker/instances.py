@@ -48,6 +48,9 @@ class ExitStatus(msgspec.Struct, frozen=True):
         return f"ended with {self.how}: {self.why}" if self.why else f"ended with {self.how}"
 
 
+WHERE_TO_ALLOW: Final = f"{SYSTEM_CONFIG}, then: systemctl reload muster-worker"
+
+
 class CannotStart(LocalError):
     """An instance cannot be started. The text is its reason, for users."""
 
@@ -59,7 +62,16 @@ class CommandTimedOut(CannotStart):
 def not_allowed(wanted: str, key: str, allowed: Sequence[str]) -> str:
     """Why a host does not take a program: this key of its section [worker] lacks an entry."""
     reason = f"{wanted} is not in [worker] {key} ({', '.join(allowed) or 'empty'})"
-    return f"{reason}: add it in {SYSTEM_CONFIG}, then: systemctl reload muster-worker"
+    return f"{reason}: add it in {WHERE_TO_ALLOW}"
+
+
+def for_test_cluster(text: str, data_below: str) -> str:
+    """A refusal with the advice for `muster dev`, if the host is one of it. Such a host has a
+    `data_below` beside its settings."""
+    if not data_below:
+        return text
+    settings = f"{Path(data_below).parent.parent}/n*/muster.toml"
+    return text.replace(WHERE_TO_ALLOW, f"{settings}, then start muster dev again with that --dir")
 
 
 class RunningInstance(Protocol):

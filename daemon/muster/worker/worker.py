@@ -304,7 +304,7 @@ class Worker:
 
     def _deliver(self, message: object) -> None:
         if isinstance(message, RenewalReply):
-            self.containers.host_address = message.address
+            self.commands.host_address = message.address
             self._firewall.admit(message.members)
         elif isinstance(message, KeeperNotice):
             self._keepers.configure(message.settings)

@@ -106,8 +106,6 @@ class Containers:
     ) -> None:
         self.lookups = lookups
         self.podman = podman
-        self.host_address = ""
-        """The address at which the ingress reaches this host."""
         self.networks = networks
         self._commands = commands
         self._images: dict[str, Image] = {}
@@ -126,7 +124,8 @@ class Containers:
         if task.container is None:
             return Plain(await self.networks.why_not())
         reason = why_not_allowed(task.container, section)
-        reason = reason or self.podman.why_not()
+        if not reason or section.data_below:  # in a test cluster, no setting would help
+            reason = self.podman.why_not() or reason
         if task.gpus and not reason:
             _, version = await self.podman.ask("--version")
             check = partial(why_no_cdi, podman=version)
@@ -224,6 +223,7 @@ class Containers:
             if secrets and readable:
                 secrets = _share(Path(secrets), readable)
             variables = {
+                "MUSTER_HOST_ADDRESS": self._commands.host_address,
                 **run.task.environment,
                 **of_secrets,
                 "MUSTER_PROGRAM": run.name,
@@ -251,7 +251,7 @@ class Containers:
                 *([f"--volume={token}:{TOKEN_MOUNT}:ro,U"] if token else []),
                 *([f"--volume={socket.parent}:{SOCKET_MOUNT}:ro"] if token else []),
                 *hostname_options(container, hostname_of(run, run.task, self._commands.node)),
-                *routed_ports(container, self.host_address),
+                *routed_ports(container, self._commands.host_address),
                 *more,
             ]
             chosen = stop_signal(container.stop_signal) if container.stop_signal else 0

@@ -145,7 +145,8 @@ class ImageLookups:
     async def _attempt(self, lookup: ImageLookup) -> HostImage | None:
         allowed = self._section().images
         reason = self._podman.why_not()
-        if not any(fnmatchcase(lookup.image, pattern) for pattern in allowed):
+        is_hopeless = reason and self._section().data_below  # a test cluster runs no containers
+        if not (is_hopeless or any(fnmatchcase(lookup.image, pattern) for pattern in allowed)):
             reason = not_allowed(lookup.image, "images", allowed)
         try:
             return (

@@ -179,6 +179,8 @@ class Commands:
         self.accounts = accounts
         """May be replaced."""
         self.node = node
+        self.host_address = ""
+        """The address at which the other hosts reach this one, once the daemon has reported it."""
         self.environments = Path(environments).absolute()
         self.data_below = data_below
         self.tokens_socket = Path(tokens_socket(control_socket))
@@ -243,6 +245,7 @@ class Commands:
             **(crontab.DEFAULTS if task.like_cron else {}),
             # A check sees no GPU. `Gpus.held_by` names those of an instance.
             **({VISIBLE_DEVICES: ""} if task.gpus else {}),
+            "MUSTER_HOST_ADDRESS": self.host_address,  # a declaration may already set it
             **task.environment,
             "MUSTER_PROGRAM": name,
             "MUSTER_NODE": self.node,

@@ -12,11 +12,10 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from muster.base.config.paths import SYSTEM_CONFIG
 from muster.entry_points import POSTGRES
 from muster.worker.host.host_command import Commands, ProcessSpec
 from muster.worker.host.processes import Processes
-from muster.worker.instances import CannotStart
+from muster.worker.instances import WHERE_TO_ALLOW, CannotStart
 from muster_protocol.programs.exchange import CheckProgram
 from muster_protocol.programs.postgres.declaration import SETTINGS_FILE, settings_of
 from muster_protocol.programs.records import Task
@@ -88,6 +87,5 @@ async def why_no_postgres(
                 f"it lacks packages: apt-get install patroni postgresql-{settings.version}"
             )
     if entries:
-        where = f"under [worker] in {SYSTEM_CONFIG}"
-        lacks.append(f"add {' and '.join(entries)} {where}, then: systemctl reload muster-worker")
+        lacks.append(f"add {' and '.join(entries)} under [worker] in {WHERE_TO_ALLOW}")
     return "; ".join(lacks)

@@ -59,6 +59,15 @@ def test_a_node_of_a_test_cluster_is_started_as_the_others_were() -> None:
     assert absence.fix == "muster dev revive n3"
 
 
+def test_a_killed_host_of_a_test_cluster_is_not_said_to_be_up() -> None:
+    member = msgspec.structs.replace(
+        a_member(3, MemberState.FAILED, REFUSED), address=Address("127.0.0.3", 7411)
+    )
+    absence = classify_absence(member)
+    assert absence is not None
+    assert absence.what == "n3 has failed: musterd does not run there"
+
+
 @pytest.mark.parametrize("state", [MemberState.ALIVE, MemberState.LEFT])
 def test_who_is_there_or_left_is_not_absent(state: MemberState) -> None:
     assert classify_absence(a_member(3, state)) is None

@@ -40,6 +40,7 @@ def run(**task: object) -> RunInstance:
 
 
 def test_a_program_gets_its_variables_and_not_the_workers(commands: Commands) -> None:
+    commands.host_address = "192.0.2.1"
     with commands.of_instance(
         run(environment={"A": "b", "PATH": "/x", "MUSTER_NODE": "n9"})
     ) as made:
@@ -59,6 +60,7 @@ def test_a_program_gets_its_variables_and_not_the_workers(commands: Commands) ->
         "MUSTER_PROGRAM": "web",
         "MUSTER_EPOCH": "42",
         "MUSTER_SLOT": "0",
+        "MUSTER_HOST_ADDRESS": "192.0.2.1",
     }
 
 
