@@ -99,6 +99,8 @@ def _away_from_home(request: pytest.FixtureRequest, _empty_home: Path) -> Iterat
                 patch.delenv(name)
             patch.setenv("HOME", str(_empty_home))
             patch.setattr("muster.base.operator_commands.SERVICE", f"{_empty_home}/none")
+        # `muster dev` announces its cluster there, and commands would find another test's.
+        patch.setenv("XDG_STATE_HOME", f"{_empty_home}/state-{os.urandom(4).hex()}")
         yield
 
 

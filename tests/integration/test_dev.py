@@ -139,6 +139,31 @@ def test_a_detached_cluster_has_its_hosts_killed_and_revived(tmp_path: Path, net
         typed("dev stop")
 
 
+def test_commands_find_a_detached_cluster_that_has_no_directory(network: str) -> None:
+    environ = {"XDG_STATE_HOME": os.environ["XDG_STATE_HOME"]}
+    command = [sys.executable, "-m", "muster.control.cli.main", "dev", "-d", "-n", "1"]
+    command += ["--network", network]
+    banner = subprocess.check_output(command, text=True, timeout=IN_TIME_S)
+    try:
+        assert f"page: http://{network}.1:7412/\n" in banner
+        ((directory, path),) = (
+            muster("dev", "status", "--json", environ=environ).json["sockets"].items()
+        )
+        second = subprocess.run(command, capture_output=True, text=True, timeout=IN_TIME_S)
+        assert f"muster dev stop --dir {directory}" in second.stderr
+        job = ("run", "--name", "job", "--once", "--", "printenv", "MUSTER_HOST_ADDRESS")
+        assert muster("--socket", path, *job).out == f"{network}.1\n"
+        locked = [*command[:3], "lock", "it", "--", "printenv", "MUSTER_SOCKET"]
+        assert subprocess.check_output(locked, text=True, timeout=IN_TIME_S) == f"{path}\n"
+        image = muster("--socket", path, "run", "--name", "web", "--image", "nginx")
+        assert "containers need a worker under systemd" in image.stderr
+        user = muster("--socket", path, "run", "--name", "bin", "--user", "bin", "--", "true")
+        assert f"add it in {directory}/n*/muster.toml" in user.stderr
+    finally:
+        assert muster("dev", "stop", environ=environ).code == 0
+    wait_for(lambda: not Path(directory).exists(), IN_TIME_S, "the directory stays")
+
+
 def detach(directory: Path, *options: str) -> subprocess.Popen[bytes]:
     """Begin to start a cluster of one, from the directory above `directory`."""
     command = [sys.executable, "-P", "-m", "muster.control.cli.main", "dev", "-d", "-n", "1"]

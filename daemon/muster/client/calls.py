@@ -539,11 +539,14 @@ def unreachable(path: str, error: OSError) -> Unreachable:
 
 
 def _how_to_start(path: str) -> str:
-    """How to get a daemon for this socket. `muster dev` has a socket beside its hosts' folders."""
-    cluster, host = os.path.split(os.path.dirname(path))  # noqa: PTH120 (the CLI loads no pathlib)
-    if os.path.exists(f"{cluster}/dev.sock"):  # noqa: PTH110 (the same)
-        return f"if you have killed this host: muster dev revive {host}"
-    return "does the daemon run? See systemctl status musterd"
+    """How to get a daemon for this socket, or to reach the user's test cluster."""
+    from muster.base import dev_clusters
+
+    service = "does the daemon run? See systemctl status musterd"
+    if not (advice := dev_clusters.how_to_reach(path, os.environ)):
+        return service
+    may_be_service = dev_clusters.has_other_source(os.environ) and not dev_clusters.host_of(path)
+    return f"{service}; {advice}" if may_be_service else advice
 
 
 def _is_socket(path: str) -> bool:

@@ -189,6 +189,12 @@ class Context:
         it finds another one in the configuration."""
         self.token: str | None = None
         """Replaces the token of the environment, and that of `muster login`."""
+        self.may_use_test_cluster = True
+        """False for a command that is about this host, which a test cluster must not stand for."""
+        self.names_test_cluster = True
+        """Whether a note says that the command has found a test cluster."""
+        self.found_socket = ""
+        """The socket of the test cluster, once `target` has fallen back to one."""
         self._timeout_s = timeout_s
         self._stdin = stdin
         self._target: Target | None = None
@@ -233,7 +239,21 @@ class Context:
             from muster.client.settings import target_of
 
             self._target = target_of(self.socket, self.environ, token=self.token)
+            if not (self.socket or self._target.is_remote or os.path.exists(self._target.path)):
+                self.found_socket = self._test_cluster_socket()
+                self._target.path = self.found_socket or self._target.path
         return self._target
+
+    def _test_cluster_socket(self) -> str:
+        """The socket of the user's only `muster dev`, if nothing names another cluster; else ""."""
+        from muster.base import dev_clusters
+
+        found = dev_clusters.running_clusters(self.environ) if self.may_use_test_cluster else []
+        if len(found) != 1 or dev_clusters.has_other_source(self.environ):
+            return ""
+        if self.names_test_cluster:
+            self.terminal.note(f"using your test cluster in {found[0]}")
+        return dev_clusters.socket_of(found[0])
 
     @property
     def address(self) -> str:

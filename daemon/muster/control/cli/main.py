@@ -160,9 +160,13 @@ def run(argv: Sequence[str], terminal: Terminal, **context_options: Any) -> int:
 
 
 def _require_host(word: str, verb: str | None, context: Context) -> None:
-    """Errors: Misused if this command cannot work with the remote cluster that the user named."""
+    """Keep a command that is about this host from other clusters. Errors: Misused if the user has
+    named a remote one."""
     verbs = ON_HOST_ONLY.get(word)
-    if verbs is None or (verbs and verb not in verbs) or not context.address:
+    if verbs is None or (verbs and verb not in verbs):
+        return
+    context.may_use_test_cluster = word == "page"
+    if not context.address:
         return
     command = f"{word} {verb}" if verbs else word
     raise Misused(

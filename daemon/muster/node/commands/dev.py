@@ -10,10 +10,13 @@ import os
 import re
 from typing import Final
 
+import msgspec
+
 from muster.control.cli.context import Command, Context, Exit
 from muster.control.cli.parser import Parser, Verbs, count
+from muster.control.cli.render import Table
 from muster.node.commands.dev_control import NETWORK, REPLY_TIMEOUT_S, Request, is_claimed, send
-from muster_protocol.errors import UsageError
+from muster_protocol.errors import LocalError, UsageError
 
 NODES_MAX: Final = 30
 """The largest cluster for which muster is made. Each node takes about 100 MB."""
@@ -26,11 +29,17 @@ muster dev --dir /tmp/demo --detach       # the same in the background; the stat
 export MUSTER_SOCKET=/tmp/demo/n2/muster.sock
 muster dev kill n1                        # n1 dies, with all that it runs
 muster dev revive n1
+muster dev status
 muster dev stop
 muster dev --api                          # also serve HTTP and remote clients, on port 7415
 muster dev --failover fast                # programs start elsewhere after 2.5 s, not 10 s
 muster dev --demo                         # watch a service and an agent survive their host
 muster dev --tour                         # watch a cluster lose its leader, and then its quorum
+"""
+
+HELP = """
+Without a verb, the command starts the cluster. Your other commands use it without MUSTER_SOCKET, if
+it is your only one, and this machine has no login, daemon or configuration of another cluster.
 """
 
 VERBS: Final = {
@@ -67,7 +76,7 @@ def arguments(parser: Parser) -> None:
         "-d",
         "--detach",
         action="store_true",
-        help="return when the cluster is up, and leave it running; needs --dir",
+        help="return when the cluster is up, and leave it running",
     )
     modes.add_argument(
         "--demo", action="store_true", help="show the failover of a service and an agent, then stop"
@@ -76,7 +85,7 @@ def arguments(parser: Parser) -> None:
         "--tour", action="store_true", help="show elections, failure detection and loss of quorum"
     )
     parser.add_argument("--sabotage", metavar="STEP", help=argparse.SUPPRESS)  # for the tour's test
-    parser.epilog = "Without a verb, the command starts the cluster."
+    parser.epilog = HELP
     verbs = Verbs(parser, required=False)
     for name, summary in VERBS.items():
         verb = verbs.add(name, summary)
@@ -86,8 +95,10 @@ def arguments(parser: Parser) -> None:
             "--dir",
             metavar="DIR",
             default=argparse.SUPPRESS,
-            help="the cluster's directory (default: the one with $MUSTER_SOCKET in it)",
+            help="the cluster's directory (default: the one with $MUSTER_SOCKET in it, "
+            "or your only one)",
         )
+    verbs.add("status", "list your running test clusters")
 
 
 def run(args: argparse.Namespace, context: Context) -> int:
@@ -97,8 +108,6 @@ def run(args: argparse.Namespace, context: Context) -> int:
         raise UsageError(f"-n {args.n}: the number of nodes must be between 1 and {NODES_MAX}")
     if args.network and not re.fullmatch(rf"127\.{_OCTET}\.{_OCTET}", args.network):
         raise UsageError(f"--network {args.network}: expected a loopback network such as 127.0.1")
-    if args.detach and not args.dir:
-        raise UsageError("--detach needs --dir, by which `muster dev stop` finds the cluster")
     if args.demo and (args.n is not None or args.dir):
         raise UsageError("--demo starts three new nodes of its own: leave out -n and --dir")
     if args.api and (args.demo or args.tour):
@@ -125,11 +134,12 @@ def _control(args: argparse.Namespace, context: Context) -> int:
     if args.n is not None or any(options):
         raise UsageError(f"muster dev {args.verb} starts no cluster: its only option is --dir")
     socket = context.socket or context.environ.get("MUSTER_SOCKET", "")
-    if not (args.dir or socket):
-        raise UsageError("which cluster? Give its --dir, or export MUSTER_SOCKET")
+    if args.verb == "status":
+        return _status(context)
     if socket:
         socket = os.path.abspath(socket)
-    directory = os.path.abspath(args.dir or os.path.dirname(os.path.dirname(socket)))
+    named = args.dir or os.path.dirname(os.path.dirname(socket))
+    directory = os.path.abspath(named or _only_cluster(context))
     hosts = tuple(dict.fromkeys(getattr(args, "hosts", ())))
     message = send(directory, Request(args.verb, hosts), timeout_s=args.timeout or REPLY_TIMEOUT_S)
     if args.verb == "stop":  # the next command may start the cluster again
@@ -139,6 +149,37 @@ def _control(args: argparse.Namespace, context: Context) -> int:
         context.terminal.note(
             "your socket is that of a killed host: set MUSTER_SOCKET to another one"
         )
+    return Exit.OK
+
+
+def _only_cluster(context: Context) -> str:
+    """The directory of the user's test cluster. Errors: UsageError unless exactly one runs."""
+    from muster.base import dev_clusters
+
+    found = dev_clusters.running_clusters(context.environ)
+    if len(found) != 1:
+        running = f"Yours run in {' and '.join(found)}" if found else "None of yours was found"
+        raise UsageError(f"which cluster? {running}: give its --dir, or export MUSTER_SOCKET")
+    context.terminal.note(f"using your test cluster in {found[0]}")
+    return found[0]
+
+
+class Running(msgspec.Struct, frozen=True, kw_only=True):
+    """`sockets`: that of one host of each test cluster, by the cluster's directory."""
+
+    schema: str = "muster.dev-status/1"
+    sockets: dict[str, str]
+
+
+def _status(context: Context) -> int:
+    from muster.base import dev_clusters
+
+    found = dev_clusters.running_clusters(context.environ)
+    if not found:
+        raise LocalError("none of your test clusters runs: muster dev starts one")
+    sockets = {directory: dev_clusters.socket_of(directory) for directory in found}
+    table = Table(["DIRECTORY", "SOCKET"], [list(row) for row in sockets.items()])
+    context.show(Running(sockets=sockets), lambda _: [table])
     return Exit.OK
 
 

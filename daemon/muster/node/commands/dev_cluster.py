@@ -24,15 +24,18 @@ from pathlib import Path
 from shlex import quote
 from typing import TYPE_CHECKING, Final
 
+from muster.base import dev_clusters
 from muster.base.config.text_files import parse_toml
 from muster.base.linux import memfd_create
 from muster.client.blocking import Client
 from muster.entry_points import KEEPER
+from muster.health.commands.page import result_of
 from muster.node.commands.demo import Demo
 from muster.node.commands.dev_control import NETWORK, Server, claim
 from muster.node.commands.dev_hosts import Hosts, is_dead
 from muster.node.commands.local_cluster import (
     DAEMON,
+    REPLY_TIMEOUT_S,
     WORKER,
     LocalCluster,
     LocalNode,
@@ -70,6 +73,9 @@ LOG_NAME: Final = "dev.log"
 TMPDIR_BYTES_MAX: Final = 107 - len("/muster-dev-12345678/n100/muster.sock")
 """Linux allows 107 bytes for the path of a socket. With a longer TMPDIR, the cluster is in /tmp."""
 
+WhenUp = Callable[[Path], None]
+"""Is called with the cluster's directory once its nodes are up."""
+
 
 def run(args: argparse.Namespace) -> int:
     """Run the command. Returns the exit code: 1 if a step of the tour failed."""
@@ -78,6 +84,12 @@ def run(args: argparse.Namespace) -> int:
     for number in (signal.SIGTERM, signal.SIGHUP):
         if signal.getsignal(number) is not signal.SIG_IGN:  # nohup ignores SIGHUP
             signal.signal(number, signal.default_int_handler)
+    if args.detach:
+        return _detach(lambda when_up: _run_in_directory(args, when_up))
+    return _run_in_directory(args, lambda _: None)
+
+
+def _run_in_directory(args: argparse.Namespace, when_up: WhenUp) -> int:
     with _directory(args.dir) as directory, claim(str(directory)) as is_ours:
         nodes = sorted(directory.glob("n*/muster.toml"))
         dead = [config for config in nodes if is_dead(config)]
@@ -97,9 +109,7 @@ def run(args: argparse.Namespace) -> int:
         )
         for node in cluster.nodes if args.failover else ():
             node.set("cluster", "failover", args.failover)
-        if args.detach:
-            return _detach(lambda when_up: _run_cluster(cluster, args, when_up), directory)
-        return _run_cluster(cluster, args, lambda: None)
+        return _run_cluster(cluster, args, when_up)
 
 
 def _network_of(nodes: list[Path]) -> str:
@@ -111,11 +121,10 @@ def _network_of(nodes: list[Path]) -> str:
     return address.rpartition(".")[0] if address.startswith("127.") else NETWORK
 
 
-def _run_cluster(
-    cluster: LocalCluster, args: argparse.Namespace, when_up: Callable[[], None]
-) -> int:
+def _run_cluster(cluster: LocalCluster, args: argparse.Namespace, when_up: WhenUp) -> int:
     hosts = Hosts(cluster)
-    with contextlib.closing(Server(str(cluster.directory), hosts.handle)) as server, cluster:
+    server = Server(str(cluster.directory), hosts.handle)
+    with contextlib.closing(server), _announced(cluster.directory), cluster:
         if args.demo:
             _start(cluster, is_fast=args.failover == "fast")
             Demo(cluster, server.serve_one).run()
@@ -127,12 +136,22 @@ def _run_cluster(
                     return code
             _start(cluster, is_fast=args.failover == "fast")
             _explain(cluster)
-            when_up()
+            when_up(cluster.directory)
             _watch(cluster, hosts, server)
     state = f"stays in {cluster.directory}" if args.dir else "is removed"
     with contextlib.suppress(OSError):  # the terminal may have been closed
         print(f"the cluster is stopped, and its state {state}")
     return 0
+
+
+def _announced(directory: Path) -> contextlib.ExitStack:
+    """Let the user's commands find the cluster. It also works without that."""
+    stack = contextlib.ExitStack()
+    try:
+        stack.enter_context(dev_clusters.announced(str(directory), os.environ))
+    except OSError as error:
+        print(f"muster: commands need MUSTER_SOCKET for this cluster: {error}", file=sys.stderr)
+    return stack
 
 
 def _start(cluster: LocalCluster, *, is_fast: bool) -> None:
@@ -147,7 +166,7 @@ def _start(cluster: LocalCluster, *, is_fast: bool) -> None:
     print(f"{nodes} up, {leader.name} is the leader")
 
 
-def _detach(run_cluster: Callable[[Callable[[], None]], int], directory: Path) -> int:
+def _detach(run_cluster: Callable[[WhenUp], int]) -> int:
     """Run the cluster in a child process with a session of its own. Both processes return: the
     child when its cluster has ended, and this one when the cluster is up, or with the child's exit
     code. We print the child's first lines, so that a closed pipe cannot stop the cluster."""
@@ -156,7 +175,7 @@ def _detach(run_cluster: Callable[[Callable[[], None]], int], directory: Path) -
     child = os.fork()
     if child == 0:
 
-        def when_up() -> None:
+        def when_up(directory: Path) -> None:
             with open(os.devnull, "rb") as nothing, (directory / LOG_NAME).open("wb") as log:
                 for descriptor, file in enumerate((nothing, log, log)):
                     os.dup2(file.fileno(), descriptor)
@@ -190,6 +209,11 @@ def _leader(cluster: LocalCluster) -> LocalNode:
         if os.strerror(errno.EADDRINUSE) not in str(error):
             raise
         how = "name the --dir of the cluster that runs there, or another --network"
+        for other in dev_clusters.running_clusters(os.environ):
+            nodes = sorted(Path(other).glob("n*/muster.toml"))
+            if Path(other) != cluster.directory and _network_of(nodes) == cluster.network:
+                stop = f"muster dev stop --dir {quote(other)}"
+                how = f"your test cluster runs there: use it, another --network, or {stop}"
         raise LocalError(f"{error}: {how}") from error
 
 
@@ -255,6 +279,10 @@ def _explain(cluster: LocalCluster) -> None:
     socket = quote(str(cluster.nodes[-1].socket))
     stop = "Ctrl-C or `muster dev stop`" if _is_in_foreground() else "`muster dev stop`"
     print(f"try:  export MUSTER_SOCKET={socket}; muster status")
+    config = cluster.nodes[-1].query(lambda client: client.admin.config(), REPLY_TIMEOUT_S)
+    settings = {item.key: item.value for item in config.items} if config else {}
+    if settings.get("http.enabled"):
+        print(f"page: {result_of(settings, '').url}")
     if cluster.has_api:
         first = cluster.nodes[0]
         addresses = ",".join(node.api_url for node in cluster.nodes)

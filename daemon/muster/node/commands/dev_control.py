@@ -22,7 +22,6 @@ from muster_protocol.errors import LocalError, MusterError, UsageError
 NETWORK: Final = "127.0.0"
 """The first three parts of the nodes' addresses, unless `--network` names others."""
 
-SOCKET_NAME: Final = "dev.sock"
 LINE_BYTES_MAX: Final = 65_536
 
 REPLY_TIMEOUT_S: Final = 120.0
@@ -78,15 +77,21 @@ def is_claimed(directory: str) -> bool:
         return False
 
 
+def _socket_in(directory: str) -> str:
+    from muster.base.dev_clusters import SOCKET_NAME
+
+    return os.path.join(directory, SOCKET_NAME)
+
+
 def _connect(directory: str) -> socket.socket:
     connection = socket.socket(socket.AF_UNIX)
     try:
-        connection.connect(os.path.join(directory, SOCKET_NAME))
+        connection.connect(_socket_in(directory))
     except OSError as error:
         connection.close()
         if isinstance(error, FileNotFoundError | NotADirectoryError | ConnectionRefusedError):
             raise LocalError(f"no test cluster runs in {directory}") from None
-        raise LocalError(f"{directory}/{SOCKET_NAME}: {error.strerror or error}") from error
+        raise LocalError(f"{_socket_in(directory)}: {error.strerror or error}") from error
     return connection
 
 
@@ -114,7 +119,7 @@ class Server:
     """Listens in a directory that this process has claimed, for this user alone."""
 
     def __init__(self, directory: str, handle: Callable[[Request], str]) -> None:
-        self._path = os.path.join(directory, SOCKET_NAME)
+        self._path = _socket_in(directory)
         self._handle = handle
         with contextlib.suppress(FileNotFoundError):
             os.unlink(self._path)  # of a cluster that was killed

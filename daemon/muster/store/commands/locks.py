@@ -99,6 +99,8 @@ def _hold(args: argparse.Namespace, context: Context, *, places: int, value: str
             "MUSTER_FENCING_TOKEN": str(lock.token),
             "MUSTER_TOKEN": str(lock.token),  # its name in earlier releases
         }
+        if context.found_socket:  # the command must use the cluster that has the lock
+            environment["MUSTER_SOCKET"] = context.found_socket
         token = context.target.token
         if token and token == context.environ.get("MUSTER_TOKEN", "").strip():
             environment[INHERITED_TOKEN] = token

@@ -180,13 +180,12 @@ def test_dev_is_handed_to_its_own_module(monkeypatch: pytest.MonkeyPatch) -> Non
 @pytest.mark.parametrize(
     ("words", "code", "why"),
     [
-        ("--detach", 2, "--detach needs --dir"),
         ("--demo -n 5", 2, "leave out -n and --dir"),
         ("--demo --tour", 2, "not allowed with"),
         ("--tour --failover fast", 2, "leave out --failover"),
         ("-n 2 --failover fast", 2, "needs at least 3 nodes"),
         ("kill", 2, "required: HOST"),
-        ("kill n1", 2, "Give its --dir, or export MUSTER_SOCKET"),
+        ("kill n1", 2, "give its --dir, or export MUSTER_SOCKET"),
         ("-n 5 stop", 2, "starts no cluster"),
         ("revive n1 --dir /nonexistent", 1, "no test cluster runs in /nonexistent"),
         ("--dir /nonexistent stop", 1, "no test cluster runs in /nonexistent"),
