@@ -96,6 +96,7 @@ INSTALLED: Final = {
 COMPLETIONS: Final = {
     "bash": "usr/share/bash-completion/completions/muster",
     "zsh": "usr/share/zsh/vendor-completions/_muster",
+    "fish": "usr/share/fish/vendor_completions.d/muster.fish",
 }
 CONTROL: Final = """\
 Package: muster

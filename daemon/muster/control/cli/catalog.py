@@ -13,7 +13,7 @@ GROUPS = {
         "keys": ("node.keys", "generate, list or rotate the cluster secret"),
         "completion": (
             "control.completion",
-            "print a shell completion script for bash, zsh or tcsh",
+            "print a shell completion script for bash, zsh, fish or tcsh",
         ),
         "version": ("node.node", "show the versions of this client and of the daemon"),
     },

@@ -123,8 +123,11 @@ def run(argv: Sequence[str], terminal: Terminal, **context_options: Any) -> int:
     try:
         index = command_index(argv)
         word = _usual_name(argv[index]) if index < len(argv) else ""
+        following = "".join(argv[index + 1 : index + 2])
+        if word == "help" and _usual_name(following) in COMMANDS:
+            return run([following, "--help"], terminal, **context_options)
         if word not in COMMANDS:
-            return _without_command(word, terminal)
+            return _without_command(word, following, terminal)
         if word in LINUX_ONLY and not is_linux():
             raise UsageError(f"muster {word} {NEEDS_LINUX}")
         command = command_of(word)
@@ -177,7 +180,7 @@ def _require_host(word: str, verb: str | None, context: Context) -> None:
 
 def _usual_name(word: str) -> str:
     """The name in `COMMANDS` for an alias or an old name. Other words stay as they are."""
-    return {"--version": "version", **ALIASES, **OLD_NAMES}.get(word, word)
+    return {"--version": "version", "-V": "version", **ALIASES, **OLD_NAMES}.get(word, word)
 
 
 def complete_parser() -> Parser:
@@ -229,7 +232,7 @@ def _parse(word: str, command: Command, rest: list[str]) -> argparse.Namespace:
     return parser.parse_args(rest, argparse.Namespace(json=False, socket=None, timeout=None))
 
 
-def _without_command(word: str, terminal: Terminal) -> int:
+def _without_command(word: str, following: str, terminal: Terminal) -> int:
     """Print help, or suggest the command that the user probably meant. Errors: Misused."""
     if word in ("-h", "--help", "help"):
         terminal.write_data(_overview(EVERYDAY, _HELP_FOOTER))
@@ -244,11 +247,14 @@ def _without_command(word: str, terminal: Terminal) -> int:
         raise Misused(f"there is no option {word} before a command", "muster --help")
     import difflib
 
-    close = difflib.get_close_matches(word, [*COMMANDS, *OLD_NAMES], n=1)
-    raise Misused(
-        f"there is no command {word!r}",
-        f"did you mean: muster {_usual_name(close[0])}" if close else "muster --help-all",
-    )
+    from muster.control.cli.other_words import COMMAND_FOR
+
+    close = difflib.get_close_matches(word, [*COMMANDS, *OLD_NAMES, *ALIASES], n=1)
+    meant = COMMAND_FOR.get(word) or (_usual_name(close[0]) if close else "")
+    if word in ("get", "describe") and COMMAND_FOR.get(following) == "members":
+        meant = "members" if word == "get" else "info"
+    hint = f"did you mean: muster {meant}" if meant else "muster --help-all"
+    raise Misused(f"there is no command {word!r}", hint)
 
 
 def _overview(words: Collection[str], footer: str) -> str:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import argparse
 import math
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final, NoReturn
 
 from muster_protocol.errors import UsageError
@@ -93,6 +93,15 @@ class Parser(argparse.ArgumentParser):
         self.add_argument("command", nargs="*", metavar="-- COMMAND", **kwargs)
         self._takes_command = True
 
+    def all_arguments(self) -> Iterator[tuple[str, argparse.Action]]:
+        """The arguments and options of this parser and its verbs, each after its `prog`."""
+        for action in self._actions:
+            verbs = action.choices.values() if isinstance(action.choices, dict) else ()
+            yield self.prog, action
+            for verb in verbs:
+                if isinstance(verb, Parser):
+                    yield from verb.all_arguments()
+
     # The stubs overload this for namespaces of any class, and muster passes only argparse's own.
     def parse_args(  # type: ignore[override]
         self, args: Any = None, namespace: argparse.Namespace | None = None
@@ -173,7 +182,11 @@ class Parser(argparse.ArgumentParser):
             return
         word = str(value)
         choices = list(map(str, action.choices))
-        hint = f"{suggestion(word, choices)} choices: {', '.join(choices)}".lstrip()
+        from muster.control.cli.other_words import verbs_like
+
+        alike = [verb for verb in verbs_like(word) if verb in choices]
+        meant = f"did you mean {alike[0]}?" if alike else suggestion(word, choices)
+        hint = f"{meant} choices: {', '.join(choices)}".lstrip()
         long_options = [option for option in action.option_strings if option.startswith("--")]
         where = " ".join([self.prog, *long_options[:1]])
         raise Misused(f"{where}: unknown value {word!r}", hint)

@@ -14,7 +14,7 @@ from muster_protocol.programs.records import NAME
 if TYPE_CHECKING:
     import argparse
 
-    from muster.control.cli.context import Context
+    from muster.control.cli.context import Context, View
     from muster.control.cli.parser import Parser
     from muster_protocol.control.programs import ProgramsResult
 
@@ -38,12 +38,26 @@ muster ps web --watch
 muster ps --json | jq -r '.programs[] | select(.state == "failed") | .name'
 """
 
+PS_HELP = """
+In --json, a program's `number` is its version in muster history and muster rollback. Its `version`
+is an internal counter, which tells the instances of different deployments and restarts apart.
+"""
+
 
 def _ps_arguments(parser: Parser) -> None:
     parser.add_argument(
         "name", nargs="?", default="", metavar="NAME", help="only this program, with its members"
     )
+    parser.add_argument("-q", "--quiet", action="store_true", help="show only names")
+    parser.add_argument(
+        "-a", "--all", action="store_true", help="also show stopped programs, as is the default"
+    )
+    parser.epilog = PS_HELP
     parser.add_argument("--watch", action="store_true", help="refresh every 2 s")
+
+
+def _names_view(result: ProgramsResult) -> list[str]:
+    return [row.name for row in result.programs]
 
 
 def _ps(args: argparse.Namespace, context: Context) -> int:
@@ -52,7 +66,9 @@ def _ps(args: argparse.Namespace, context: Context) -> int:
     def ask() -> Any:
         return listed(context, args.name) if args.name else context.client.programs.list()
 
-    view = views.with_members if args.name else views.programs
+    view: View = views.with_members if args.name else views.programs
+    if args.quiet:
+        view = _names_view
     if args.watch:
         from muster.control.cli.follow import watch
 
@@ -60,7 +76,7 @@ def _ps(args: argparse.Namespace, context: Context) -> int:
     try:
         context.show(ask(), view)
     except NotQuorate:
-        if not context.as_json:
+        if not (context.as_json or args.quiet):
             here = context.requests.programs_list(name=args.name, here=True)
             context.show(here, views.programs_here)
         raise

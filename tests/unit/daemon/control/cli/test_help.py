@@ -13,6 +13,7 @@ import pytest
 
 from muster.control.cli.catalog import COMMANDS, EVERYDAY, GROUPS
 from muster.control.cli.main import NO_SIMULATOR
+from muster.control.cli.other_words import COMMAND_FOR
 from muster.control.cli.parser import Parser
 from muster.node.commands import dev
 from testkit.commandline import muster
@@ -77,12 +78,32 @@ def test_the_overview_lists_each_command_once_in_its_group() -> None:
         (("kv", "gte", "k"), "get"),
         (("keys", "generat"), "generate"),
         (("completion", "bsh"), "bash"),
+        (("get", "pods"), "muster ps"),
+        (("get", "nodes"), "muster members"),
+        (("deploy",), "muster run"),
+        (("nodes",), "muster members"),
+        (("scale",), "muster run --replace --replicas N"),
+        (("kv", "set", "k", "v"), "put"),
+        (("shared", "delete", "k"), "del"),
     ],
 )
 def test_a_typing_mistake_gets_a_suggestion(argv: tuple[str, ...], meant: str) -> None:
     outcome = muster(*argv)
     assert outcome.code == 2
     assert f"did you mean{':' if ' ' in meant else ''} {meant}" in outcome.stderr
+
+
+def test_the_words_of_other_tools_lead_to_commands_and_options_that_exist() -> None:
+    for word, meant in COMMAND_FOR.items():
+        command, *rest = meant.removesuffix(" N").split()
+        assert word not in COMMANDS
+        help_text = muster("help", command).out
+        assert help_text == muster(command, "--help").out != ""
+        assert all(each in help_text for each in rest)
+
+
+def test_capital_v_shows_the_version() -> None:
+    assert muster("-V").out == muster("--version").out != ""
 
 
 def test_a_verb_of_another_tool_gets_all_verbs() -> None:
@@ -144,7 +165,7 @@ def test_options_are_not_abbreviated() -> None:
     assert muster("status", "--stric").code == 2
 
 
-@pytest.mark.parametrize("shell", ["bash", "zsh", "tcsh"])
+@pytest.mark.parametrize("shell", ["bash", "zsh", "fish", "tcsh"])
 def test_completion_knows_the_words(shell: str, tmp_path: Path) -> None:
     script = muster("completion", shell).out
     for word in (
@@ -156,12 +177,31 @@ def test_completion_knows_the_words(shell: str, tmp_path: Path) -> None:
         "components",
         "conflicts",
         "--instance",
+        "muster completion --names programs",
+        "muster completion --names hosts",
     ):
         assert word.lstrip("-") in script
     assert "sabotage" not in script
     if shell == "bash":
         (tmp_path / "muster").write_text(script)
         subprocess.run(["bash", "-n", str(tmp_path / "muster")], check=True)
+
+
+def test_bash_asks_for_names_when_it_completes_one() -> None:
+    script = f"""{muster("completion", "bash").out}
+    muster() {{ echo "$3-1 other"; }}
+    complete_line() {{
+        COMP_WORDS=("$@") COMP_CWORD=$(($# - 1)) && _shtab_muster && echo "${{COMPREPLY[@]}}"
+    }}
+    complete_line muster logs p
+    complete_line muster move web --to h"""
+    done = subprocess.run(["bash"], input=script, capture_output=True, text=True, check=False)
+    assert done.stdout.split() == ["programs-1", "hosts-1"]
+
+
+def test_zsh_does_not_ask_for_names_when_it_loads_the_script() -> None:
+    script = muster("completion", "zsh").out
+    assert script.count("$(muster completion") == script.count(r"\$(muster completion") > 0
 
 
 def test_dev_is_handed_to_its_own_module(monkeypatch: pytest.MonkeyPatch) -> None:
