@@ -108,7 +108,7 @@ class ObedientCluster(ProgramCluster):
             0.02, self._deliver, host, machine, HealthChecked(run.epoch, why, may_go_on=True)
         )
         if run.task.command[:1] == ("exit",):
-            _, code, after_s = run.task.command
+            _, code, after_s, *_ = run.task.command
             self.heap.at(float(after_s), self._exit, host, machine, process, int(code))
 
     def _do(self, host: WorkerHost, machine: WorkerMachine, effect: Effect) -> None:
@@ -120,7 +120,9 @@ class ObedientCluster(ProgramCluster):
             why = self.deps_answers.get(key, "")
             checked = check.reply(why)
             self.heap.at(0.5, self._deliver, host, machine, checked)
-        elif argv == ("missing",) or (argv[:1] == ("only",) and argv[1] != self.names[host.node]):
+        elif argv[:1] == ("missing",) or (
+            argv[:1] == ("only",) and argv[1] != self.names[host.node]
+        ):
             why = f"there is no program `{argv[0]}`"
             check = effect.check
             checked = Fit(check.name, check.version, why, asked=check.asked)

@@ -128,8 +128,9 @@ def _stop(args: argparse.Namespace, context: Context) -> int:
 
 def _rm(args: argparse.Namespace, context: Context) -> int:
     from muster.client.errors import Conflict
-    from muster.scheduler.commands.volume_status import data_of
+    from muster.scheduler.commands.volume_status import directories_on
     from muster.scheduler.commands.waiting import end_each
+    from muster_protocol.control.programs import DataResult
     from muster_protocol.programs.pools import is_pool_queue, queue_name
     from muster_protocol.programs.postgres.declaration import is_database
     from muster_protocol.programs.removal import deleted_with
@@ -142,7 +143,9 @@ def _rm(args: argparse.Namespace, context: Context) -> int:
         reason = f"{', '.join(opened)} would stay routed, but lose the allowed networks"
         raise Conflict(reason, "first move that `allow-from` to the route's program, or drop it")
     units = {name: program.task.units for name, program in programs.items()}
-    data = {row.name: row for row in data_of(context, listed)}
+    has_volumes = any(program.data for program in programs.values())
+    volumes = context.client.programs.volumes() if has_volumes else DataResult(programs=[])
+    data = {row.name: row for row in volumes.programs}
     databases = [row.name for row in listed.programs if is_database(row.program)]
 
     def done(name: str) -> str:
@@ -162,9 +165,10 @@ def _rm(args: argparse.Namespace, context: Context) -> int:
         if row := data.get(name):
             hosts = ", ".join(host.node for host in row.hosts)
             where = f" on {hosts}" if hosts else ""
-            place = ", ".join(row.directories)
+            directories = directories_on("n*", row, volumes)
+            place = ", ".join(directories)
             if row.engine == "btrfs":
-                place = f"a btrfs image beside {row.directory}"
+                place = f"a btrfs image beside {directories[0]}"
             message += f"; its data stay in {place}{where}"
         return message
 

@@ -319,6 +319,8 @@ def _follow_job(context: Context, name: str) -> int:
 
 def _finish(context: Context, result: ProgramsResult, printer: JobPrinter | None) -> int:
     """Show the rest of what a job has written. Returns its exit code, as a shell has it."""
+    from muster.scheduler.commands.local_hints import file_hint
+
     (row,) = result.programs
     ends = [instance.ended for instance in row.copies if instance.ended is not None]
     is_complete = True
@@ -329,6 +331,8 @@ def _finish(context: Context, result: ProgramsResult, printer: JobPrinter | None
     worst = next((ended for ended in ends if ended.code != 0), ends[0])
     if worst.why:
         context.terminal.error(f"{row.name} on {worst.node}: {worst.why}")
+    if worst.code != 0 and (hint := file_hint(row.program)):
+        context.terminal.note(hint)
     if worst.code is None or (worst.code == 0 and not is_complete):
         return Exit.FAILED
     return worst.code if worst.code >= 0 else 128 - worst.code

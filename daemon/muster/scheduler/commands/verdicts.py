@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from muster.client.errors import RequestError, Unreachable
 from muster.scheduler.commands import program_views as views
 from muster.scheduler.commands import waiting
+from muster.scheduler.commands.local_hints import file_hint, joined, port_hint
 from muster.scheduler.commands.progress import (
     Activity,
     Reporter,
@@ -204,6 +205,9 @@ def until_all_over(context: Context, starts: Sequence[Start]) -> ProgramsResult:
                 current.insert(0, Activity(name="", text=text))
             reporter.show(current, now=waiting.now())
             waiting.sleep(result)
+    except KeyboardInterrupt:
+        waiting.note_interruption(context, reporter, name)
+        raise
     finally:
         reporter.clear()
 
@@ -322,7 +326,7 @@ def _has_ended(context: Context, row: ProgramRow, instance: InstanceRow) -> NotD
             back = views.rollback_command(name, row.rollout.number, row.rollout.good)
             back += rollback_warning(row.program)
         lines.append(f"{count} of its instances keep the earlier version: to go back, {back}")
-    return NotDone("\n".join(lines), _after_failure(row))
+    return NotDone("\n".join(lines), joined(port_hint(context, lines), _after_failure(row)))
 
 
 def _may_recover(row: ProgramRow, rollout: RolloutRow) -> bool:
@@ -369,6 +373,7 @@ def _failed_rollout(context: Context, row: ProgramRow, rollout: RolloutRow) -> N
         lines.append(rollout.note)
     if not is_rolled_back and rollout.good not in (0, rollout.number):
         hint = f"{views.way_back(name, row.program, rollout.number, rollout.good)}; {hint}"
+    hint = joined(port_hint(context, lines), hint)
     return NotDone("\n".join(lines), hint, is_about_hosts=not rollout.epoch)
 
 
@@ -379,7 +384,8 @@ def _earlier_count(row: ProgramRow) -> int:
 def _after_failure(row: ProgramRow) -> str:
     name = row.name
     again = f"{waiting.how_to_change(row)}, muster restart {name} tries again"
-    return f"{again}, muster rm {name} gives up{removal_warning(row.program)}"
+    give_up = f"muster rm {name} gives up{removal_warning(row.program)}"
+    return joined(file_hint(row.program), f"{again}, {give_up}")
 
 
 def _last_lines(context: Context, name: str, slot: str, epoch: int, member: str = "") -> list[str]:

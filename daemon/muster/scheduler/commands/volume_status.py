@@ -116,7 +116,7 @@ def details_view(result: DataResult) -> list[Block]:
     return [
         how,
         *_image_lines(row),
-        *(_host_line(row, host) for host in row.hosts),
+        *(_host_line(result, host) for host in row.hosts),
         *(note for note in _notes(row) if note != how),
         *_set_aside(row),
     ]
@@ -129,11 +129,20 @@ def _image_lines(row: DataRow) -> list[str]:
     return [f"btrfs image of {size}{retained}"] if row.engine == "btrfs" else []
 
 
-def _host_line(row: DataRow, host: HostDataRow) -> str:
+def directories_on(node: str, row: DataRow, result: DataResult) -> list[str]:
+    """Where a host has a volume. In a test cluster, that is below the host's own folder."""
+    head, found, tail = result.below.rpartition(f"/{result.here}/")
+    below = f"{head}/{node}/{tail}" if found else ""
+    return [below + directory for directory in row.directories]
+
+
+def _host_line(result: DataResult, host: HostDataRow) -> str:
+    (row,) = result.programs
     kept = "; kept for the rollback" if host.node in row.kept_on else ""
     if row.kept_on and host.node == row.home:
         kept = "; written by the version on trial"
-    return f"{', '.join(row.directories)} on {host.node}: {_contents(host)}{kept}"
+    places = ", ".join(directories_on(host.node, row, result))
+    return f"{places} on {host.node}: {_contents(host)}{kept}"
 
 
 def replicas_text(row: DataRow, *, why: bool = True) -> str:
@@ -207,9 +216,8 @@ def report_volume(context: Context, name: str, error: NotDone | None = None) -> 
     for line in [*head, *notes]:
         context.terminal.note(str(line))
     if row.was_empty and not error:
-        context.terminal.note(
-            f"no host had files in {' or '.join(row.directories)}: it began with an empty one"
-        )
+        places = " or ".join(directories_on("n*", row, result))
+        context.terminal.note(f"no host had files in {places}: it began with an empty one")
     if error and len(row.hosts) > 1 and row.hosts[0].mark == NO_MARK:
         newest = max(row.hosts, key=lambda host: host.wall).node
         error.hint = f"repeat this with --replace --data-from {newest}: it keeps the others aside"

@@ -22,6 +22,7 @@ from muster.client.errors import (
 from muster.control.cli import render
 from muster.control.cli.context import Exit, exit_of, hint_of
 from muster.scheduler.commands import retries
+from muster.scheduler.commands.local_hints import file_hint, joined
 from muster.scheduler.commands.progress import Activity, Reporter, activities, activity_of
 from muster_protocol.control.bases import DoneResult
 from muster_protocol.errors import LocalError
@@ -200,8 +201,18 @@ def _until_built(context: Context, name: str) -> ExplainResult:
                 return result
             reporter.show(current, now=now())
             sleep(None)
+    except KeyboardInterrupt:
+        note_interruption(context, reporter, name)
+        raise
     finally:
         reporter.clear()
+
+
+def note_interruption(context: Context, reporter: Reporter, name: str) -> None:
+    """Say that Ctrl-C has ended only the waiting. `name`: "" for several programs."""
+    reporter.clear()
+    watch = f"muster ps {name}".rstrip()
+    context.terminal.note(f"the deployment continues: {watch} shows it, and muster stop ends it")
 
 
 def until_ended(
@@ -368,7 +379,8 @@ def waits(name: str, rows: Sequence[ProgramRow], reason: str = "") -> NotDone:
 
 def next_steps(row: ProgramRow) -> str:
     """The hint for a program that no host can run."""
-    return f"muster explain {row.name} shows all hosts; {how_to_change(row)}"
+    explain = f"muster explain {row.name} shows all hosts"
+    return joined(file_hint(row.program), explain, how_to_change(row))
 
 
 def how_to_change(row: ProgramRow) -> str:

@@ -52,7 +52,13 @@ def why_no_task(task: Task) -> str:
     command = task.command
     environment = task.environment
     texts = (*command, *task.where, task.user, *environment, *environment.values())
-    paths = (task.directory or "/", *task.volume, *task.mounts)
+    options = {
+        "directory": (task.directory or "/",),
+        "data": task.volume,
+        "needs-mount": task.mounts,
+    }
+    paths = {path: option for option, values in options.items() for path in values}
+    relative = [f"--{option} {path}" for path, option in paths.items() if not path.startswith("/")]
     program = command[0] if command else ""
     is_relative = "/" in program and not program.startswith("/") and task.container is None
     # The command is then only its arguments, such as a script for `sh -c`.
@@ -62,7 +68,7 @@ def why_no_task(task: Task) -> str:
     return first_broken(
         (any("\0" in text for text in (*texts, *paths)), "there is a zero byte in it"),
         (any(not name or "=" in name for name in environment), "a variable's name is wrong"),
-        (not all(path.startswith("/") for path in paths), "a path must begin with /"),
+        (relative, f"{', '.join(relative)}: a path must begin with /"),
         broken_if(why_no_volume(task)),
         (
             is_relative and not (task.directory or (task.deps and task.deps.project)),

@@ -8,9 +8,10 @@ from types import SimpleNamespace
 import pytest
 
 from muster.scheduler.commands import program_views, verdicts
-from muster_protocol.control.programs import ProgramRow
+from muster.scheduler.commands.volume_status import directories_on
+from muster_protocol.control.programs import DataResult, DataRow, ProgramRow
 from muster_protocol.programs.pools import CONSUMER_MODULE
-from muster_protocol.programs.records import AgentCode, Program, Task
+from muster_protocol.programs.records import AgentCode, DataRules, Program, Task
 from muster_protocol.programs.removal import deleted_with
 from testkit.commandline import muster
 from testkit.fake_daemon import FakeDaemon
@@ -67,3 +68,78 @@ def test_rm_and_prune_say_what_they_delete_and_rm_does_not_ask(
     removed = muster("rm", "counter", environ=environ, stdin_tty=True)
     assert (removed.code, removed.stderr) == (0, "")
     assert "counter is removed; this has deleted its saved state" in removed.out
+
+
+@pytest.mark.parametrize(
+    ("line", "is_named"),
+    [
+        ("-- exit 3 1 serve.py", True),
+        ("-- exit 3 1 serve:app", True),
+        ("--once -- exit 3 1 serve.py", True),
+        ("-- missing serve.py", True),
+        ("-- exit 3 1 other.py", False),
+        ("--directory /srv -- exit 3 1 serve.py", False),
+    ],
+)
+def test_a_failed_command_hears_that_its_file_is_only_here(
+    environ: dict[str, str],
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    line: str,
+    is_named: bool,
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("serve.py").touch()
+    outcome = muster("run", "--name", "web", *line.split(), environ=environ)
+    assert outcome.code != 0
+    for advice in (
+        "serve.py is in this directory",
+        "--deps --project .",
+        f"--directory {tmp_path}",
+    ):
+        assert (advice in outcome.stderr) is is_named
+
+
+@pytest.mark.parametrize("option", ["--directory", "--needs-mount"])
+def test_a_relative_path_is_refused_with_its_option(environ: dict[str, str], option: str) -> None:
+    outcome = muster("run", "--name", "web", option, "srv", "--", "serve", environ=environ)
+    assert f"{option} srv: a path must begin with /" in outcome.stderr
+
+
+@pytest.mark.parametrize("host", ["n1", "run"])
+def test_a_port_in_use_is_explained_only_in_a_test_cluster(
+    environ: dict[str, str], tmp_path: Path, host: str
+) -> None:
+    link = tmp_path / host / "muster.sock"
+    link.parent.mkdir()
+    link.symlink_to(environ["MUSTER_SOCKET"])
+    command = ("exit", "3", "1", "Address already in use")
+    outcome = muster("run", "--socket", str(link), "--name", "web", "--", *command)
+    assert ("MUSTER_HOST_ADDRESS" in outcome.stderr) is (host == "n1")
+
+
+def test_ctrl_c_says_that_the_deployment_continues(
+    environ: dict[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def interrupt(_result: object) -> None:
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr("muster.scheduler.commands.waiting.sleep", interrupt)
+    outcome = muster("run", "--name", "web", "--", "serve", environ=environ)
+    assert outcome.code == 130
+    assert "the deployment continues: muster ps web" in outcome.stderr
+
+
+def test_ps_and_completion_list_bare_names(environ: dict[str, str], tmp_path: Path) -> None:
+    assert muster("run", "--name", "web", "--", "serve", environ=environ).code == 0
+    assert muster("ps", "-aq", environ=environ).out == "web\n"
+    names = ("completion", "--names", "programs")
+    assert muster(*names, environ=environ).out == "web\n"
+    silent = muster(*names, "--socket", str(tmp_path / "none"))
+    assert (silent.code, silent.out, silent.stderr) == (0, "", "")
+
+
+@pytest.mark.parametrize(("below", "path"), [("", "/srv"), ("/t/n1/data", "/t/n2/data/srv")])
+def test_a_volume_is_shown_where_its_host_has_it(below: str, path: str) -> None:
+    row = DataRow(name="w", directory="/srv", node="", pause_s=0, rules=DataRules(), hosts=[])
+    assert directories_on("n2", row, DataResult(programs=[row], here="n1", below=below)) == [path]
