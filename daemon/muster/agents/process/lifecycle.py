@@ -528,7 +528,8 @@ def taken_over(opened: AgentOpened, start: StartAgent, agent: Agent, *, wall: fl
         return SavedState(start.epoch, start.code, b"" if agent.keyed else encode(agent.state))
     saved = SAVED_STATES.decode(opened.value)
     if saved.code == IMPORTING:
-        raise UsageError("its import was interrupted: repeat muster state import, or reset it")
+        fix = "repeat muster state import, or reset it, which deletes its data"
+        raise UsageError(f"its import was interrupted: {fix}")
     was = opened.saved_wall
     # If the clock of the last host was ahead, this one would wait for as long.
     if was > wall:
