@@ -40,6 +40,7 @@ import msgspec
 
 from muster.base.polling import next_poll
 from muster.runtime import _constraints, method_actions, resources
+from muster.runtime._saved_form import SavedForm, copy_of, saved_arguments
 from muster.runtime.actions import (
     ACTION_TIMEOUT_S,
     ACTIONS_MAX,
@@ -75,8 +76,6 @@ from muster.runtime.unlisted import unlist as unlist
 from muster_protocol.agents.entries import TooLarge
 from muster_protocol.agents.expiry import checked_expiry_s
 from muster_protocol.agents.method_calls import ACTION_ATTRIBUTE
-from muster_protocol.agents.values import as_sent
-from muster_protocol.base.wire.framing import encode
 from muster_protocol.effects import DeadlineReached, Effect, Notify
 from muster_protocol.errors import LocalError, Refused, UsageError
 from muster_protocol.signals.signal import Router, Signal
@@ -266,6 +265,8 @@ class Agent(Acting):
         self.surroundings: Surroundings | None = None
         self.own_entries = AgentEntries(self.entry_schema)
         """The entries, for the runtime. Actions use `self.entries`."""
+        self.own_saved_form = SavedForm()
+        """Gives the state its saved form, for the runtime."""
         is_overridden = type(self).migrate_entry is not Agent.migrate_entry
         if is_overridden and "migrate_entry" not in self.method_actions:
             self.own_entries.migrate = self.migrate_entry
@@ -434,7 +435,7 @@ class Agent(Acting):
         defaults = _constraints.defaults(self.action(failed.action).params)
         given = {**defaults, **failed.params, "error": error, "may_be_done": failed.may_be_done}
         known = {name: given[name] for name in declared.params.__struct_fields__ if name in given}
-        return Invoke(declared.name, as_sent(known), failed.call_id)
+        return Invoke(declared.name, saved_arguments(self, declared.name, known), failed.call_id)
 
     def every(self, tick: Tick) -> Every:
         """The schedule to which a tick belongs."""
@@ -453,7 +454,7 @@ class Agent(Acting):
         agent, and must neither change the state nor see it change."""
         key = self._wiring.state_keys.get(declared.name)
         view = getattr(self.state, key) if key else self.state
-        return msgspec.msgpack.decode(encode(view), type=type(view))
+        return copy_of(view)
 
     def context(self, event: Any, now: float, *, request: int | None = None) -> ActionContext:
         """Describe, for an action, the event that started it."""

@@ -23,7 +23,7 @@ import msgspec
 from msgspec.msgpack import decode
 
 from muster.runtime import _constraints
-from muster_protocol.agents import unknown_fields
+from muster_protocol.agents import offsets, unknown_fields
 from muster_protocol.agents.entries import BULK_MAX, Entries, TooLarge
 from muster_protocol.base.wire.framing import encode, encoded
 from muster_protocol.errors import Refused, UsageError
@@ -114,7 +114,7 @@ class AgentEntries(MutableMapping[str, Any]):
 
     def _reencoded(self, data: bytes) -> bytes:
         """What this version sees of an entry. Errors: ValidationError."""
-        return encode(self._decoder.decode(data))
+        return encode(offsets.as_text(self._decoder.decode(data), self.kind))
 
     def _unknown_field(self, stored: bytes) -> str:
         """Errors: ValidationError."""
@@ -182,6 +182,10 @@ class AgentEntries(MutableMapping[str, Any]):
         self._check_change()
         check_key(key)
         data = encoded(value, f"the entry {key}")
+        if (with_offsets := offsets.as_text(value, self.kind)) is not value:
+            with contextlib.suppress(TooLarge):  # timestamps are shorter
+                self.encoded.check_change(key, longer := encode(with_offsets))
+                data = longer
         typed = self._decoder.decode(data)  # with a wrong type, nobody could read it
         if self.kind is not Any:
             stored = self.encoded.get(key)

@@ -34,6 +34,7 @@ import msgspec
 from muster.base.introspection import annotations_of, parameters_of, without_alias
 from muster.runtime import _constraints, _inference, generators
 from muster.runtime._capacity import ActionEffects, check_plan
+from muster.runtime._saved_form import SavedForm, copy_of
 from muster.runtime.actions import Action, ActionContext, OtherAgents, SerializationError
 from muster.runtime.actions import PureActionInvalid as PureActionInvalid
 from muster.runtime.directives import Invoke, Reply, Schedule, TurnResult, is_answer
@@ -42,7 +43,7 @@ from muster_protocol.agents import values
 from muster_protocol.agents.entries import TooLarge
 from muster_protocol.agents.method_calls import ACTION_ATTRIBUTE, Called, P, Plain
 from muster_protocol.agents.type_hints import is_pydantic_value
-from muster_protocol.base.wire.framing import CannotEncode, encode, encoded
+from muster_protocol.base.wire.framing import CannotEncode
 from muster_protocol.effects import Effect, Emit
 from muster_protocol.errors import UsageError
 
@@ -300,14 +301,14 @@ def _as_effectful(method: Callable[..., Any], action: Action) -> Callable[..., A
         entries = agent.own_entries.fork()
         effects = ActionEffects()
         # A retry gets the same `state`, and must not see what this try has done to it.
-        own_state = msgspec.msgpack.decode(encode(state), type=type(state))
+        own_state = copy_of(state)
         _begin(agent, own_state, replace(context, entries=entries), effects)
         try:
             reply = await call(agent, params)
         except TooLarge as error:  # it fails like a turn whose end cannot be saved
             return TurnResult(None, b"", {}, (), too_large=error)
         try:
-            after = encoded(agent.state, "the state")
+            after = SavedForm().settle_if_valid(agent)  # the end of the turn checks its type
         except CannotEncode as error:  # a mistake of the agent, not of its caller
             raise SerializationError(f"action {method.__name__}: {error}") from None
         changed = entries.encoded

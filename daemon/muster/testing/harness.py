@@ -22,6 +22,7 @@ import trio.testing
 
 from muster.base.world import SeededEntropy
 from muster.runtime import asyncio_actions
+from muster.runtime._saved_form import saved_arguments
 from muster.runtime.actions import Action, ActionContext, OtherAgents, action, checked_timeout
 from muster.runtime.agent import Agent
 from muster.runtime.bus import Bus
@@ -127,7 +128,8 @@ class _Mailbox(Mailbox):
 
     def _add(self, effect: Schedule, cause: Cause | None, now: float) -> None:
         if isinstance(effect.event, Invoke):
-            planned = replace(effect.event, call_id=f"planned-{next(self._planned)}")
+            params = saved_arguments(self.agent, effect.event.action, effect.event.params)
+            planned = replace(effect.event, params=params, call_id=f"planned-{next(self._planned)}")
             effect = replace(effect, event=planned)
         super()._add(effect, cause, now)
 
@@ -146,6 +148,7 @@ class _Mailbox(Mailbox):
         entries.begin_save()  # nothing saves them here
         if Caused(Forget(), cause) in effects:
             self._forget()
+        self.agent.own_saved_form.settle_if_valid(self.agent)  # `validate_state` checks the type
         return effects
 
     def _forget(self) -> None:

@@ -31,7 +31,6 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import asdict, replace
 
-from muster_protocol.agents import values
 from muster_protocol.agents.state import CLOCK_CHANGE_S, NEVER, SavedState, SavedTimer
 from muster_protocol.agents.traces import ID_CHARS
 from muster_protocol.backoff import ExponentialBackoff
@@ -141,8 +140,8 @@ class PlannedAction(msgspec.Struct, frozen=True):
         return replace(self, has_begun=True, why="")
 
     def step_begun(self, tries: int, params: dict[str, Any]) -> PlannedAction:
-        """A try of a step begins now. `params`: with all defaults."""
-        timer = replace(self.timer, params=values.plain(params, "an argument"))
+        """A try of a step begins now. `params`: as they are saved, with all defaults."""
+        timer = replace(self.timer, params=params)
         return replace(self, has_begun=True, tries=tries, timer=timer)
 
     def failed(self, reason: str, *, wall: float, backoff_s: float | None = None) -> PlannedAction:

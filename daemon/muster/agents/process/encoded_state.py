@@ -10,7 +10,6 @@ import msgspec
 
 from muster.runtime import _constraints
 from muster.runtime.agent import Agent
-from muster_protocol.base.wire.framing import encode, encoded
 
 
 class EncodedState:
@@ -19,14 +18,14 @@ class EncodedState:
     def __init__(self, agent: Agent) -> None:
         self._agent = agent
         self._type = type(agent.state)
-        self.value = encode(agent.state)
+        self.value = agent.own_saved_form.settle_if_valid(agent)
 
-    def pending(self) -> bytes:
-        """The state that the agent has now, encoded. Errors: any, if it cannot be saved."""
-        value = encoded(self._agent.state, "the state")
-        if value != self.value:  # with a wrong type, the next host could not read it
-            state = msgspec.msgpack.decode(value, type=self._type)
-            _constraints.check_change(self._type, state, self.value, "state")
+    def pending(self, bytes_max: int) -> bytes:
+        """Give the agent's state its saved form, and return that. `bytes_max`: the space for it.
+        Errors: any, if it cannot be saved."""
+        value = self._agent.own_saved_form.settle(self._agent, bytes_max)
+        if value != self.value:
+            _constraints.check_change(self._type, self._agent.state, self.value, "state")
         return value
 
     def commit(self, pending: bytes) -> None:

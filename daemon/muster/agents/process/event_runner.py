@@ -20,7 +20,6 @@ import functools
 from collections.abc import Callable
 from typing import Any, Final
 
-import msgspec
 from msgspec.structs import replace
 
 from muster.agents.process.event_checks import (
@@ -256,7 +255,8 @@ class EventRunner:
         if outcome is None:
             return None
         result = outcome.validate({} if event.result is None else event.result, allow_unknown=True)
-        params = msgspec.msgpack.decode(values.encoded(given_arguments(result), "the result"))
+        params = given_arguments(result)
+        values.encoded(params, "the result")
         follow_up = self._plans.draft(outcome.name, params, self._wall())
         id_ = event.call_id or follow_up.id
         return replace(follow_up, id=id_, next_wall=follow_up.due_wall, follows=True)

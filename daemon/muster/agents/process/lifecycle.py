@@ -312,7 +312,7 @@ class AgentRun:
         """Give the agent its saved state, and make all that runs it. Errors: LocalError, and any
         one of `migrate`."""
         agent = self._agent
-        blank = encode(self._agent.state)
+        blank = agent.own_saved_form.settle_if_valid(agent)
         wall = self._clock.wall
         saved = taken_over(opened, self.start, agent, wall=wall())
         agent.own_entries.encoded.loaded(is_new=opened.value is None)
@@ -525,7 +525,8 @@ def actions_grace_s(start: StartAgent) -> float:
 def taken_over(opened: AgentOpened, start: StartAgent, agent: Agent, *, wall: float) -> SavedState:
     """Give the agent its saved state. Returns the record of its new holder. Errors: LocalError."""
     if opened.value is None:
-        return SavedState(start.epoch, start.code, b"" if agent.keyed else encode(agent.state))
+        state = b"" if agent.keyed else agent.own_saved_form.settle_if_valid(agent)
+        return SavedState(start.epoch, start.code, state)
     saved = SAVED_STATES.decode(opened.value)
     if saved.code == IMPORTING:
         fix = "repeat muster state import, or reset it, which deletes its data"
@@ -539,7 +540,7 @@ def taken_over(opened: AgentOpened, start: StartAgent, agent: Agent, *, wall: fl
     if saved.epoch > start.epoch:
         raise TakenOver("a newer holder has it")
     agent.state = restored(saved, agent)
-    state = encode(agent.state) if saved.state else b""
+    state = agent.own_saved_form.settle_if_valid(agent) if saved.state else b""
     return msgspec.structs.replace(saved, epoch=start.epoch, code=start.code, state=state)
 
 

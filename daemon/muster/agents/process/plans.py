@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from muster.agents.process.encoded_state import EncodedState
 from muster.agents.process.schedules import Schedules
 from muster.client._spans import CONTEXT
+from muster.runtime._saved_form import saved_arguments
 from muster.runtime.actions import PureActionInvalid
 from muster.runtime.agent import Agent, Tick
 from muster.runtime.directives import Cause, Invoke, Schedule
@@ -138,7 +139,7 @@ class Plans:
 
     def draft(self, action: str, params: Mapping[str, Any], due_wall: float) -> PlannedAction:
         """A new record with an unused id. It is not stored yet."""
-        saved = values.plain(dict(params), f"the plan of {action}")
+        saved = saved_arguments(self._agent, action, params)
         planned = plan(self._agent.name, action, saved, due_wall, self._actions)
         return planned.in_trace(TRACE.get(), CONTEXT.get())
 

@@ -30,6 +30,7 @@ from muster.agents.process.in_flight import InFlightActions
 from muster.agents.process.open_calls import OpenCalls
 from muster.agents.process.plans import Plans, may_repeat, tries_of
 from muster.runtime._capacity import check_size
+from muster.runtime._saved_form import saved_arguments
 from muster.runtime.actions import given_arguments, is_one_of
 from muster.runtime.agent import Agent, StateInvalid, Tick
 from muster.runtime.directives import (
@@ -46,6 +47,7 @@ from muster.runtime.directives import (
 from muster.runtime.exclusive import started_turn
 from muster.runtime.mailbox import is_refused
 from muster_protocol.agents.planned import PlannedAction
+from muster_protocol.agents.state import STATE_BYTES_MAX
 from muster_protocol.effects import Effect
 from muster_protocol.errors import Refused
 
@@ -82,7 +84,7 @@ class Transactions:
         checkpoint = self._plans.checkpoint()
         try:
             effects, started_ids = self._apply(event, cause, now, planned)
-            after = self._state.pending()
+            after = self._state.pending(STATE_BYTES_MAX - self._plans.size)
             check_size(self._agent.state, len(after), self._plans.size)
             changed_entries, _ = self._entries.event_changes
             if changed_entries:
@@ -152,7 +154,8 @@ class Transactions:
         """An `async` action, as it is saved before it begins. `params`: with all defaults, for the
         action that may have to follow a step."""
         if self._agent.is_step(planned.timer.action):
-            return planned.step_begun(tries_of(self._agent, planned.timer.action), dict(params))
+            saved = saved_arguments(self._agent, planned.timer.action, params)
+            return planned.step_begun(tries_of(self._agent, planned.timer.action), saved)
         return planned if may_repeat(self._agent, planned) else planned.begun()
 
     def _recorded(self, effect: Caused, started_ids: list[str]) -> Caused:

@@ -1,0 +1,300 @@
+"""Keeps the state of an awake agent equal to the one that a reload would give it.
+
+Encoding forgets whatever the annotations do not say: a `Decimal` in `Any` comes back as a string,
+and a list that stands in two places as two lists. So after each event, such parts are replaced by
+their saved form, and one warning names the field.
+
+All other objects stay, because an agent may keep references to them, as in an index. Rejected:
+giving the agent the decoded state, which would silently drop its writes through such references.
+
+A walk in Python would cost several times the encoding. So `_Shape` first compares whole levels with
+built-in iterators, and `_Merge` walks only the parts that differ.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import logging
+import math
+import operator
+from collections.abc import Callable, Container, Iterable, Mapping, Sized
+from datetime import UTC, datetime, time
+from itertools import chain, compress, repeat
+from typing import Any, Final
+
+import msgspec
+
+from muster_protocol.agents import offsets, values
+from muster_protocol.agents.state import STATE_BYTES_MAX
+from muster_protocol.base.wire.framing import ENCODING_ERRORS, check_depth, encode, encoded
+from muster_protocol.errors import UsageError
+from muster_protocol.limits import DEPTH_MAX
+
+_FLAT: Final = frozenset((str, int, float, bool, bytes, type(None)))
+
+CHUNK_ITEMS: Final = 128
+"""`_Merge` skips equal runs of so many items. Their shapes cost as much as a walk of a few."""
+
+
+@functools.cache
+def _field_names(kind: Any) -> tuple[str, ...]:
+    """The fields of a struct, a dataclass or a class of attrs; () for any other type."""
+    if issubclass(kind, msgspec.Struct):
+        return tuple(kind.__struct_fields__)
+    if hasattr(kind, "__attrs_attrs__"):
+        return tuple(field.name for field in kind.__attrs_attrs__)
+    fields = dataclasses.fields(kind) if dataclasses.is_dataclass(kind) else ()
+    return tuple(field.name for field in fields)
+
+
+@functools.cache
+def _reader(kind: Any) -> Callable[[Any], Iterable[Any]] | None:
+    """The function that returns the parts of such a value, without keys; None if it has none."""
+    names = _field_names(kind)
+    if issubclass(kind, dict):
+        return dict.values
+    if issubclass(kind, list | tuple | set | frozenset):
+        return iter
+    if issubclass(kind, msgspec.Struct):
+        return msgspec.structs.astuple
+    return (lambda value: [getattr(value, name, None) for name in names]) if names else None
+
+
+@functools.cache
+def _is_frozen(kind: Any) -> bool:
+    """Whether such a container is replaced, and never changed."""
+    if issubclass(kind, tuple | frozenset) or hasattr(kind, "__attrs_attrs__"):
+        return True
+    options = getattr(kind, "__struct_config__", getattr(kind, "__dataclass_params__", None))
+    return getattr(options, "frozen", False)
+
+
+class _Shape:
+    """The properties of a value that `==` and the encoder overlook: exact types, time zones, and
+    objects that stand in several places. The value must not contain itself."""
+
+    def __init__(self, value: Any) -> None:
+        self.levels: list[list[type]] = []
+        self.zones: list[Any] = []
+        """Those of its datetimes, if any is not UTC."""
+        self._mutable: list[int] = []
+        level = [value]
+        while level:
+            level = self._below(level)
+        self.ids = set(self._mutable)
+        """Those of its mutable containers."""
+        self.repeats = len(self._mutable) - len(self.ids)
+
+    def _below(self, level: list[Any]) -> list[Any]:
+        kinds = [*map(type, level)]
+        self.levels.append(kinds)
+        below: list[Any] = []
+        distinct = set(kinds)
+        for kind in sorted(distinct - _FLAT, key=kinds.index):
+            read = _reader(kind)
+            if read is None and kind not in (datetime, time):
+                continue
+            is_kind = map(operator.is_, kinds, repeat(kind))
+            group = level if len(distinct) == 1 else [*compress(level, is_kind)]
+            if read is None:
+                self._note_zones(group)
+                continue
+            if not _is_frozen(kind):
+                self._mutable += map(id, group)
+            if read is dict.values:
+                below += chain.from_iterable(group)
+            below += chain.from_iterable(map(read, group))
+        return below
+
+    def _note_zones(self, times: list[Any]) -> None:
+        zones = [*map(operator.attrgetter("tzinfo"), times)]
+        if zones.count(None) + zones.count(UTC) < len(zones):
+            self.zones += zones
+            self.zones += map(operator.methodcaller("tzname"), times)
+
+    def matches(self, other: _Shape) -> bool:
+        return (self.levels, self.zones, self.repeats) == (other.levels, other.zones, other.repeats)
+
+
+class _Merge:
+    """Makes a value equal to its saved form, and keeps as many of its objects as possible."""
+
+    def __init__(self, *, own: Container[int] = (), may_skip: bool = False) -> None:
+        """`own`: the containers that were in the state before this event. Any other one may be a
+        constant of the program, so it is replaced, and not changed, if it would lose something.
+        `may_skip`: all parts support `==`, and none stands in two places."""
+        self.losses: list[tuple[str, str]] = []
+        """Each field that has lost something, with a description."""
+        self._own = own
+        self._may_skip = may_skip
+        self._saved_as: dict[int, Any] = {}
+
+    def merged(self, old: Any, new: Any, field: str) -> Any:
+        """Returns `old`, perhaps changed, or its saved form `new`."""
+        kind: Any = type(old)
+        if type(old) is not type(new):
+            if (kind, type(new)) != (int, float):
+                self._lose(field, f"the type {kind.__name__} is saved as {type(new).__name__}")
+            return new
+        if kind in (datetime, time):
+            return self._merged_time(old, new, field)
+        if _reader(kind) is None:  # a `__post_init__` may have changed it
+            return new if kind.__hash__ is not None and old != new else old
+        if not _is_frozen(kind) and self._saved_as.setdefault(id(old), new) is not new:
+            self._lose(field, f"one {kind.__name__} in two places is saved as two copies")
+            return new
+        return self._merged_container(old, new, field)
+
+    def _merged_time(self, old: Any, new: Any, field: str) -> Any:
+        if (old.tzinfo, old.tzname()) == (new.tzinfo, new.tzname()) and old == new:
+            return old
+        has_rules = old.tzinfo is not None and old.tzinfo.utcoffset(None) is None
+        if old.utcoffset() != new.utcoffset() or has_rules:
+            self._lose(field, f"the time zone {old.tzinfo} is saved as {new.tzinfo}")
+        return new
+
+    def _merged_container(self, old: Any, new: Any, field: str) -> Any:
+        kind: Any = type(old)
+        losses = len(self.losses)
+        names = _field_names(kind)
+        if isinstance(old, Sized) and not names and len(old) != len(new):
+            self._lose(field, f"{len(old)} items are saved as {len(new)}")
+            return new
+        if isinstance(old, dict | set | frozenset):
+            keys = [*old], [*new]
+            if not isinstance(old, dict):
+                keys = sorted(old, key=repr), sorted(new, key=repr)
+            if self._changes(*keys, field):
+                return new
+        if isinstance(old, set | frozenset):
+            return old
+        read = _reader(kind)
+        assert read is not None, "it is a container"
+        changes = self._changes([*read(old)], [*read(new)], field, names)
+        may_change = len(self.losses) == losses or id(old) in self._own
+        if changes and (_is_frozen(kind) or not may_change):
+            return new
+        places = [*old] if isinstance(old, dict) else names
+        assign: Callable[..., None] = setattr if names else operator.setitem
+        for at, part in changes.items():
+            assign(old, places[at] if places else at, part)
+        return old
+
+    def _changes(
+        self, olds: list[Any], news: list[Any], field: str, names: tuple[str, ...] = ()
+    ) -> dict[int, Any]:
+        """The parts that must be replaced, by position. `names`: those of a record's fields."""
+        changes = {}
+        may_skip = len(olds) > CHUNK_ITEMS and self._may_skip
+        for start in range(0, len(olds), CHUNK_ITEMS):
+            old, new = olds[start : start + CHUNK_ITEMS], news[start : start + CHUNK_ITEMS]
+            if may_skip and _Shape(old).matches(_Shape(new)) and old == new:
+                continue
+            for at, pair in enumerate(zip(old, new, strict=True), start):
+                part = self.merged(*pair, f"{field}.{names[at]}" if names else field)
+                if part is not pair[0]:
+                    changes[at] = part
+        return changes
+
+    def _lose(self, field: str, loss: str) -> None:
+        self.losses.append((field, loss))
+
+
+def _warn(kind: type, losses: Iterable[tuple[str, str]]) -> None:
+    """Log each field of this type once in the life of the process."""
+    warned = _warned_fields(kind)
+    for field, loss in losses:
+        if field not in warned:
+            warned.add(field)
+            hint = 'see "The saved form" in docs/reference/agent-details.md'
+            logging.getLogger("muster").warning("in %s, %s: %s", field, loss, hint)
+
+
+@functools.cache
+def _warned_fields(_kind: type) -> set[str]:
+    return set()
+
+
+def saved_arguments(agent: Any, action: str, params: Mapping[str, Any]) -> dict[str, Any]:
+    """The arguments of a planned action as a reload gives them. So they share no object with the
+    state either. Errors: CannotEncode."""
+    given = dict(params)
+    if _FLAT.issuperset(map(type, given.values())):
+        return given
+    place = f"the plan of {action}"
+    try:
+        declared = agent.action(action)
+        typed = declared.validate(given, allow_unknown=True)
+    except UsageError:  # running it reports that
+        return dict(values.as_sent(given, place))
+    saved: dict[str, Any] = values.as_sent(offsets.as_text(given, declared.params), place)
+    try:
+        reloaded = declared.validate(saved, allow_unknown=True)
+    except UsageError as error:  # earlier releases pass on a struct with a wrong field
+        _warn(declared.params, [(place, f"an argument cannot be reloaded ({error})")])
+        return dict(values.plain(given, place))
+    merge = _Merge()
+    merge.merged(typed, reloaded, action)
+    _warn(declared.params, [(f"the plan of {field}", loss) for field, loss in merge.losses])
+    return saved
+
+
+def encode_state(state: Any) -> bytes:
+    """Encode a state that has its saved form already."""
+    return encode(offsets.as_text(state, type(state)))
+
+
+def copy_of(state: Any) -> Any:
+    """An independent copy of such a state, or of a part of it."""
+    return msgspec.msgpack.decode(encode_state(state), type=type(state))
+
+
+class SavedForm:
+    """Gives the state of one agent its saved form."""
+
+    def __init__(self) -> None:
+        self._plain = b""
+        self._shape = _Shape(None)
+        self._saved = b""
+        """The last result of `settle`, for a state with this plain encoding and this shape."""
+
+    def settle(self, agent: Any, bytes_max: float = math.inf) -> bytes:
+        """Change the agent's state into its saved form, and return that, encoded. Offsets are kept
+        only within `bytes_max`. Errors: CannotEncode, ValidationError, and any of the state's own
+        code."""
+        state = agent.state
+        try:
+            plain = encode(state)
+        except ENCODING_ERRORS:
+            plain = encoded(state, "the state")  # its error names the place
+        shape = _Shape(state)
+        if plain == self._plain and shape.matches(self._shape) and len(self._saved) <= bytes_max:
+            return self._saved
+        if len(shape.levels) > DEPTH_MAX:
+            check_depth(state, "the state")
+        saved = encode_state(state) if shape.zones else plain
+        if len(saved) > bytes_max:
+            saved = plain
+        reloaded = msgspec.msgpack.decode(saved, type=type(state))
+        reloaded_shape = _Shape(reloaded)
+        if not (shape.matches(reloaded_shape) and state == reloaded):
+            merge = _Merge(own=self._shape.ids, may_skip=not shape.repeats)
+            agent.state = merge.merged(state, reloaded, "state")
+            _warn(type(state), merge.losses)
+            shape = _Shape(agent.state)
+            plain = encode(agent.state)
+            merged = encode_state(agent.state) if shape.zones else plain
+            saved = merged if len(merged) <= bytes_max else saved  # 0.0 is longer than 0
+        self._plain, self._shape, self._saved = plain, shape, saved
+        return saved
+
+    def settle_if_valid(self, agent: Any) -> bytes:
+        """As `settle`, but a state that does not fit its type stays as it is. An agent may begin
+        with such defaults, and correct them in its first change."""
+        try:
+            return self.settle(agent, STATE_BYTES_MAX)
+        except msgspec.ValidationError:
+            self._saved = self._plain = encode(agent.state)
+            self._shape = _Shape(agent.state)
+            return self._saved

@@ -1,0 +1,319 @@
+"""An agent sees the same state, entries and planned arguments awake and after a reload."""
+
+import collections
+import dataclasses
+import enum
+import random
+import uuid
+from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
+from decimal import Decimal
+from typing import Any, NamedTuple, TypedDict
+
+import msgspec
+import pytest
+
+import muster
+from muster.runtime import _saved_form
+from muster.testing import AgentHarness, Cluster
+from muster_protocol.agents.state import STATE_BYTES_MAX
+
+TOKYO = timezone(timedelta(hours=9))
+MARCH = datetime(2027, 3, 1, 8, tzinfo=TOKYO)
+
+
+class Summer(tzinfo):
+    """A zone with rules, like `ZoneInfo`."""
+
+    def utcoffset(self, at):
+        return at and timedelta(hours=2 if 3 < at.month < 11 else 1)
+
+    def dst(self, at):
+        return None
+
+    def tzname(self, at):
+        return "Summer"
+
+
+ZONES = (
+    *(None, UTC, TOKYO, Summer()),
+    timezone(timedelta(hours=-3, minutes=-30), "NST"),
+    timezone(timedelta(minutes=53, seconds=28)),
+)
+
+
+class Size(enum.IntEnum):
+    SMALL = 1
+
+
+class Colour(enum.StrEnum):
+    RED = "red"
+
+
+class Mood(enum.Enum):
+    CALM = "calm"
+
+
+class Line(msgspec.Struct, rename="camel"):
+    due_at: datetime | None = None
+    price: float = 0
+    extra: Any = None
+    parts: "list[Line]" = []
+
+
+@dataclasses.dataclass(frozen=True)
+class Stamp:
+    at: datetime
+    extra: Any
+
+
+class Span(NamedTuple):
+    start: datetime
+    weight: float
+
+
+class Note(TypedDict):
+    at: datetime
+
+
+class Everything(msgspec.Struct):
+    lines: list[Line] = []
+    loose: dict[str, Any] = {}
+    anything: Any = None
+    total: float = 0
+    price: Decimal = Decimal(0)
+    days: set[datetime] = set()
+    by_time: dict[datetime, tuple[datetime, Size]] = {}
+    stamp: Stamp | None = None
+    span: Span | None = None
+    note: Note | None = None
+    colours: tuple[Colour, ...] = ()
+
+
+def any_time(rng):
+    return datetime(2027, rng.randint(1, 12), 1, rng.randrange(24), tzinfo=rng.choice(ZONES))
+
+
+def any_value(rng, depth=2):
+    flat = [
+        *(any_time(rng), date(2027, 3, 1), time(8, tzinfo=TOKYO), timedelta(days=1)),
+        *(Decimal("9.50"), "9.50", uuid.UUID(int=7), Size.SMALL, 1, 1.0, True, None, b"x"),
+        *(Colour.RED, "red", Mood.CALM, bytearray(b"x"), float("nan")),
+    ]
+    if not depth or rng.random() < 0.4:
+        return rng.choice(flat)
+    parts = [any_value(rng, depth - 1) for _ in range(rng.randrange(3))]
+    return rng.choice([
+        parts, tuple(parts), [parts, parts], {Size.SMALL}, frozenset("a"), {Decimal(1): parts},
+        collections.Counter("aab"), collections.defaultdict(list, a=parts), Line(extra=parts),
+    ])  # fmt: skip
+
+
+def any_line(rng):
+    return Line(any_time(rng), rng.choice([3, 2.5]), any_value(rng), [Line(any_time(rng))])
+
+
+def change(state, rng):
+    """Change one field, in place or by assignment."""
+    assigned = {
+        "anything": rng.choice([any_value(rng), state.lines, state.loose]),
+        "total": rng.choice([1, 1.0, 2]),
+        "price": rng.choice([Decimal("9.50"), "9.50", 3]),
+        "stamp": Stamp(any_time(rng), any_value(rng)),
+        "span": rng.choice([Span(any_time(rng), 1), (any_time(rng), 1.5)]),
+        "note": {"at": any_time(rng)},
+        "colours": rng.choice([[Colour.RED], ("red",)]),
+    }
+    rng.choice([
+        lambda: state.lines.append(any_line(rng)),
+        lambda: state.lines.extend([Line(price=0.5) for _ in range(130)] + state.lines[:1]),
+        lambda: state.loose.update({rng.choice("ab"): any_value(rng)}),
+        lambda: state.days.add(any_time(rng)),
+        lambda: state.by_time.update({any_time(rng): [any_time(rng), 1]}),
+        *[lambda: setattr(state, *rng.choice([*assigned.items()]))] * 5,
+    ])()  # fmt: skip
+
+
+def described(value, seen):
+    """All that a program can find out about a value, including which of its objects are one."""
+    if isinstance(value, list | dict | Line):
+        seen.append(id(value))
+    if isinstance(value, set | frozenset):
+        return type(value).__name__, sorted(map(repr, value))
+    if isinstance(value, msgspec.Struct | Stamp):
+        names = getattr(value, "__struct_fields__", ("at", "extra"))
+        parts = [getattr(value, name) for name in names]
+    elif isinstance(value, list | tuple | dict):
+        parts = [*value.items()] if isinstance(value, dict) else value
+    else:
+        return repr(value)
+    return type(value).__name__, [described(part, seen) for part in parts]
+
+
+def description(value):
+    seen = []
+    return repr((described(value, seen), len(seen) - len(set(seen))))
+
+
+class Keeper(muster.Agent):
+    keyed = True
+    state: Everything
+    entry_schema = Line
+
+    @muster.action
+    def change(self, seed: int) -> None:
+        change(self.state, random.Random(seed))
+        self.entries["line"] = any_line(random.Random(seed))
+
+    @muster.action(exclusive=True)
+    async def change_in_turn(self, seed: int) -> None:
+        change(self.state, random.Random(seed))
+
+    @muster.action
+    def describe(self) -> str:
+        return description((self.state, dict(self.entries)))
+
+    @muster.action(read_only=True)
+    async def describe_copy(self) -> str:
+        return description((self.state, dict(self.entries)))
+
+
+@pytest.fixture(autouse=True)
+def nothing_was_logged_yet():
+    _saved_form._warned_fields.cache_clear()
+
+
+@pytest.mark.parametrize("seed", range(12))
+async def test_a_random_state_is_the_same_awake_and_reloaded(seed, autojump_clock):
+    rng = random.Random(seed)
+    async with Cluster(Keeper) as cluster:
+        keeper = cluster.agent("keeper", "a")
+        for _ in range(4):
+            for _ in range(5):
+                action = rng.choice(["change", "change", "change_in_turn"])
+                await keeper.call(action, seed=rng.getrandbits(32))
+            awake = await keeper.call(Keeper.describe)
+            assert await keeper.call(Keeper.describe_copy) == awake
+            await cluster.advance(120.0)  # it sleeps
+            assert await keeper.call(Keeper.describe) == awake
+
+
+PRICES = {"tea": Decimal("9.50")}
+
+
+class Orders(muster.Agent):
+    state: Everything
+    entry_schema = Line
+
+    @muster.action
+    def price(self) -> None:
+        self.state.loose["price"] = Decimal("9.50")
+
+    @muster.action
+    def take_prices(self) -> None:
+        self.state.anything = PRICES
+
+    @muster.action
+    def date(self, count: int = 1) -> None:
+        self.state.lines = [Line(MARCH) for _ in range(count)]
+        self.entries["a"] = Line(MARCH)
+
+    @muster.action
+    def dates(self) -> list[str]:
+        return [str(self.state.lines[0].due_at), str(self.entries["a"].due_at)]
+
+    @muster.action
+    def add(self) -> None:
+        if not hasattr(self, "kept"):
+            self.kept = self.state.lines
+        self.kept.append(Line(price=3))
+
+    @muster.action
+    def begin(self) -> None:
+        self.plan(10.0, Orders.note, MARCH, self.state.loose, Decimal("9.50"))
+        self.plan(5.0, Orders.price)
+
+    @muster.action
+    def begin_wrongly(self) -> None:
+        self.plan(0.0, Orders.take, Line(price="free"))
+
+    @muster.action
+    def take(self, line: Line) -> None:
+        self.state.anything = line.price
+
+    @muster.action
+    def note(self, at: datetime, loose: dict[str, Any], price: Any) -> None:
+        self.state.anything = f"{at} {loose} {price!r}"
+
+
+async def test_a_lost_type_is_logged_once_with_its_field(autojump_clock, caplog):
+    async with Cluster(Orders) as cluster:
+        for action in ("add", "date", "price", "price"):
+            await cluster.agent("orders").call(action)
+    (warning,) = caplog.messages
+    assert warning.startswith("in state.loose, the type Decimal is saved as str")
+
+
+async def test_a_value_that_is_encoded_like_the_saved_one_is_converted_too(autojump_clock):
+    async with AgentHarness(Orders()) as harness:
+        for _ in range(2):
+            await harness.call(Orders.price)
+            assert harness.agent.state.loose == {"price": "9.50"}
+
+
+async def test_a_constant_of_the_program_is_not_converted(autojump_clock):
+    async with AgentHarness(Orders()) as harness:
+        await harness.call(Orders.take_prices)
+        assert harness.agent.state.anything == {"tea": "9.50"}
+    assert isinstance(PRICES["tea"], Decimal)
+
+
+async def test_writes_through_a_kept_reference_are_saved(autojump_clock):
+    async with Cluster(Orders) as cluster:
+        for action in ("add", "price", "add", "add"):
+            await cluster.agent("orders").call(action)
+        assert len(cluster.state("orders").lines) == 3
+
+
+async def test_a_declared_datetime_keeps_its_offset(autojump_clock):
+    async with Cluster(Orders) as cluster:
+        await cluster.agent("orders").call(Orders.date)
+        await cluster.kill_host()
+        assert await cluster.agent("orders").call(Orders.dates) == [str(MARCH)] * 2
+
+
+@pytest.mark.parametrize("size", [45, 36], ids=["with floats", "only with ints"])
+async def test_a_state_that_fits_only_without_offsets_is_saved_in_utc(size, autojump_clock, caplog):
+    async with Cluster(Orders) as cluster:
+        await cluster.agent("orders").call(Orders.date, STATE_BYTES_MAX // size)
+        in_state, _ = await cluster.agent("orders").call(Orders.dates)
+    assert in_state == str(MARCH.astimezone(UTC))
+    assert "in state.lines.due_at, the time zone UTC+09:00 is saved as UTC" in caplog.text
+
+
+NOTED = f"{MARCH} {{}} '9.50'"
+
+
+@pytest.mark.parametrize("dies", [False, True])
+async def test_a_planned_action_gets_its_arguments_as_they_are_saved(dies, autojump_clock, caplog):
+    async with Cluster(Orders) as cluster:
+        await cluster.agent("orders").call(Orders.begin)
+        if dies:
+            await cluster.kill_host()
+        await cluster.advance(60.0)
+        assert cluster.state("orders").anything == NOTED
+    assert "in the plan of note.price, the type Decimal is saved as str" in caplog.text
+
+
+async def test_a_plan_that_cannot_be_reloaded_still_runs_with_a_warning(autojump_clock, caplog):
+    async with Cluster(Orders) as cluster:
+        await cluster.agent("orders").call(Orders.begin_wrongly)
+        await cluster.advance(1.0)
+        assert cluster.state("orders").anything == "free"
+    assert "in the plan of take, an argument cannot be reloaded" in caplog.text
+
+
+async def test_the_harness_also_gives_a_planned_action_the_saved_arguments(autojump_clock):
+    async with AgentHarness(Orders()) as harness:
+        await harness.call(Orders.begin)
+        await harness.advance(60.0)
+        assert harness.agent.state.anything == NOTED
