@@ -331,6 +331,8 @@ class Action:
     threads: int = 0
     """With any, it is an inference action (`_inference`)."""
     batch: Batch | None = None
+    has_own_retries: bool = False
+    """Its author has set `retries`, so they also limit the tries of a planned action."""
 
     def __post_init__(self) -> None:
         is_async = inspect.iscoroutinefunction(inspect.unwrap(self.function))
@@ -518,7 +520,8 @@ def action(
       longer ends its process.
     - `retries`: further attempts of an `async` action, after the death of its host or an error in
       `retry_on`. Without it, the action starts at most once; with it, make it idempotent. (The
-      daemon's own components retry once by default.)
+      daemon's own components retry once by default.) A planned action, plain or `async`, is retried
+      after any error but a refusal. After its last attempt, it waits for `muster state retry`.
     - `backoff`: the delays between these attempts.
     - `retry_on`: the exceptions that cause a retry. By default `OSError`, timeouts, and those with
       `Connect`, `Network`, `Timeout` or `Shutdown` in their class name.
@@ -546,6 +549,7 @@ def action(
     """
     assert timeout_s > 0
     assert retries is None or retries >= 0
+    has_own_retries = retries is not None
     if read_only and retries is None:
         retries = 0
 
@@ -571,6 +575,7 @@ def action(
             asyncio=asyncio,
             threads=own_threads,
             batch=batch,
+            has_own_retries=has_own_retries,
         )
         if name:
             return declared

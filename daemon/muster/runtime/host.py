@@ -227,7 +227,7 @@ class AgentHost:
 
     # --- what the host of a durable agent does differently ----------------------------------------
 
-    def _prepared(self, declared: Action) -> Action:
+    def _prepared(self, declared: Action, _effect: RunAction) -> Action:
         """The action to run in place of `declared`. The host of a durable agent changes it here."""
         return declared
 
@@ -466,7 +466,7 @@ class AgentHost:
         base_context = self.agent.context(None, clock.now(), request=effect.request)
         context = replace(base_context, cause=cause, clock=clock, call_id=effect.call_id)
         state = self.agent.view_for(declared)
-        prepared = self._prepared(declared)
+        prepared = self._prepared(declared, effect)
         full_context = self._surrounded(context)
         # A turn may end meanwhile, and a thread even runs in the middle of a plain action.
         if declared.read_only and (self.agent.exclusive_actions or declared.threads):

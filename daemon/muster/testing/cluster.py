@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import traceback
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 import trio
@@ -167,7 +167,7 @@ class Cluster(Scenario):
 
     @contextlib.asynccontextmanager
     async def _open(self) -> AsyncIterator[None]:
-        _construct(self._classes.values())
+        self._samples = _construct(self._classes)
         self._renewer = Jobs(self.clock.now)
         self._bus = Bus()
         self._entropy = SeededEntropy("0")
@@ -325,11 +325,12 @@ class Cluster(Scenario):
         raises. For a keyed class, only the calls to such an agent fail.
         """
         new = _by_name(agents) | named
-        _construct(new.values())
+        samples = _construct(new)
         for name, kind in new.items():
             if not kind.keyed:
                 self._state(kind, name)
         self._classes |= new
+        self._samples |= samples
         self._stopped -= new.keys()
         await self._restart_agents()
 
@@ -381,6 +382,7 @@ class Cluster(Scenario):
         """Kill the host when an agent next starts the action with this name. Its result is lost.
 
         A turn or a stream counts as begun, so without `retries`, its caller gets `OutcomeUnknown`.
+        An `async` action with `retries` that is no step runs, and loses one attempt.
         Any other action dies before its start is saved, and runs on the next host.
 
         Errors: UsageError at the end of the block, if no agent started it.
@@ -402,10 +404,9 @@ class Cluster(Scenario):
             self._scope.cancel()
 
     def _event_begins(self, _planned: str, action: str) -> None:
-        """A turn or a stream dies later, when it runs. Now, its call would just be retried."""
         if action == self._dies_in:
-            methods = (kind.method_actions.get(action) for kind in self._classes.values())
-            if not any(each and (each.exclusive or each.is_stream) for each in methods):
+            agents = (self._samples[name] for name in self._classes)
+            if not any(_dies_while_running(agent, action) for agent in agents):
                 self._begins(action)
 
     def _begins(self, action: str) -> None:
@@ -493,10 +494,20 @@ def _as_client_errors() -> Iterator[None]:
         raise error_of(failure_of(0, error)) from None
 
 
-def _construct(kinds: Iterable[type[Agent]]) -> None:
-    """Raise the error of a constructor, for which `muster run` would refuse the class."""
-    for kind in kinds:
-        with_values(kind, {})
+def _construct(kinds: dict[str, type[Agent]]) -> dict[str, Agent]:
+    """An agent of each class. Errors: that of a constructor, which `muster run` reports, too."""
+    return {name: with_values(kind, {}) for name, kind in kinds.items()}
+
+
+def _dies_while_running(agent: Agent, action: str) -> bool:
+    """Whether `kill_host_during` waits for the save of this action's start. If the host died
+    earlier, the test would see neither an unknown outcome nor a repetition."""
+    try:
+        declared = agent.action(action)
+    except UsageError:  # it belongs to another class
+        return False
+    is_repeated = declared.is_effectful and declared.may_repeat and not agent.is_step(action)
+    return declared.exclusive or declared.is_stream or is_repeated
 
 
 def _by_name(agents: Sequence[type[Agent]]) -> dict[str, type[Agent]]:

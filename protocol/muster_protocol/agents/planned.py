@@ -4,11 +4,13 @@
                 ▲        │
                 │        ├─▶ it failed, or its host died, and it may be repeated
                 └backoff─┤
+                         ├─▶ its `retries` are used up: it has failed; an operator decides
                          └─▶ it may not be repeated: its outcome is unknown; an operator decides
 
 **Steps.** An `async` action is a step if the agent names another one for its failure. A try of it
 is saved before it begins, and also counts if it was interrupted. So a step ends after `tries`,
-whatever happens, and then the other action takes its place.
+whatever happens, and then the other action takes its place. The tries of any other action with
+`retries` are counted in the same way, but after the last one, it stays here.
 
 **Ids.** Each planned action has an id, by which another service recognises a repetition. It follows
 from the time for which the action was planned, which no two actions of an agent share. So the id
@@ -85,8 +87,8 @@ class PlannedAction(msgspec.Struct, frozen=True):
     """One planned action. `timer`: as it was planned. `why`: the newest error. `next_wall`: when it
     is tried again. `has_begun`: it may have been done, and may not be repeated. `gives_up`: after
     its `retries` it is not tried again, because it follows from a signal or a schedule. `tries`:
-    how many a step has that is under way or waits for the next one, for operators. `follows`: it
-    stands in `outcomes` or `failures`, and has the id of the action before it. It is not over if it
+    how many it has, once the first one has begun; 0 for no limit. `follows`: it stands in
+    `outcomes` or `failures`, and has the id of the action before it. It is not over if it
     refuses."""
 
     id: str
@@ -108,6 +110,15 @@ class PlannedAction(msgspec.Struct, frozen=True):
     def is_unknown(self) -> bool:
         """Whether it was begun, has ended, and nobody knows whether it was done."""
         return self.has_begun and bool(self.why) and not self.tries
+
+    @property
+    def is_used_up(self) -> bool:
+        """Whether its last try has failed. Earlier releases go on to retry it."""
+        return not self.has_begun and 0 < self.tries <= self.failures
+
+    def limited_to(self, tries: int) -> PlannedAction:
+        """It has so many tries, but at least the present one, which an operator may have added."""
+        return replace(self, tries=max(tries, self.failures + 1))
 
     def interruption(self) -> OutcomeUnknown:
         """The error of a try that has begun, and whose end was never saved."""
@@ -145,7 +156,7 @@ class PlannedAction(msgspec.Struct, frozen=True):
         return replace(self, has_begun=True, tries=tries, timer=timer)
 
     def failed(self, reason: str, *, wall: float, backoff_s: float | None = None) -> PlannedAction:
-        """It has failed, and is retried after a backoff. `backoff_s`: that of a step."""
+        """It has failed, and is retried after a backoff. `backoff_s`: the declared one."""
         if backoff_s is None or reason == ENDED:
             first_s = CRASHED_BACKOFF_S if reason == ENDED else BACKOFF_FIRST_S
             backoff_s = ExponentialBackoff(first_s, BACKOFF_MAX_S).delay_s(self.failures)
@@ -163,7 +174,8 @@ class PlannedAction(msgspec.Struct, frozen=True):
 
     def again(self, at: float) -> PlannedAction:
         """It may run at this wall time; 0 for the time for which it was planned."""
-        return replace(self, has_begun=False, next_wall=at)
+        tries = self.failures + 1 if self.is_used_up else self.tries
+        return replace(self, has_begun=False, next_wall=at, tries=tries)
 
 
 class PlannedActions(MutableMapping[str, PlannedAction]):
@@ -310,17 +322,21 @@ def problem(planned: Iterable[PlannedAction]) -> str:
     stuck = [
         action
         for action in planned
-        if action.is_unknown or action.why == ENDED or action.failures >= FAILURES_FOR_PROBLEM
+        if action.is_unknown
+        or action.is_used_up
+        or action.why == ENDED
+        or action.failures >= FAILURES_FOR_PROBLEM
     ]
     if not stuck:
         return ""
-    worst = max(stuck, key=lambda action: (action.is_unknown, action.failures))
+    worst = max(stuck, key=lambda action: (action.is_unknown, action.is_used_up, action.failures))
     params = (f"{name}={value}" for name, value in worst.timer.params.items())
     label = " ".join((worst.timer.action, *params))
     if len(label) > LABEL_MAX:
         label = f"{worst.timer.action} {worst.id}"
     times = f" {worst.failures} times" if worst.failures > 1 else ""
-    text = f"its planned {label} has failed{times}: {worst.why}"
+    end = ", and has no retries left" if worst.is_used_up else ""
+    text = f"its planned {label} has failed{times}{end}: {worst.why}"
     if worst.is_unknown:
         text = f"nobody knows whether its planned {label} was done: {worst.why}"
     return f"{text} (and {len(stuck) - 1} more)" if len(stuck) > 1 else text

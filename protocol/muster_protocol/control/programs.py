@@ -435,10 +435,10 @@ class ApartState(Result, frozen=True, kw_only=True):
 
 
 class PlannedRow(Result, frozen=True, kw_only=True):
-    """An action that an agent has planned, until its outcome is saved. `state`: waiting, begun, or
-    unknown if it has ended and nobody knows whether it was done. `due`: the wall time of the next
-    try. `failures`: how often it has failed, and `why` the last time. `tries`: how often it is
-    tried; 0 if there is no limit."""
+    """An action that an agent has planned, until its outcome is saved. `state`: waiting, begun,
+    failed if it has no try left, or unknown if it has ended and nobody knows whether it was done.
+    `due`: the wall time of the next try. `failures`: how often it has failed, and `why` the last
+    time. `tries`: how often it is tried; 0 if there is no limit."""
 
     id: str
     action: str

@@ -241,8 +241,8 @@ class _Host(KeyedHost):
             clock.process, max(0.0, timer.at - clock.now()), self.tell, timer
         )
 
-    def _prepared(self, declared: Action) -> Action:
-        return dataclasses.replace(super()._prepared(declared), asyncio=False)
+    def _prepared(self, declared: Action, effect: RunAction) -> Action:
+        return dataclasses.replace(super()._prepared(declared, effect), asyncio=False)
 
     def _start_action(self, effect: RunAction, cause: Cause | None) -> None:
         clock = self._services.clock

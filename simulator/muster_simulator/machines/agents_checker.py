@@ -243,7 +243,7 @@ class AgentChecker:
         self.items = items
         self._epoch = saved.epoch
         self.is_blank = not (saved.state or saved.timers)
-        planned = [each for each in planned_in("", saved) if each.is_unknown]
+        planned = [each for each in planned_in("", saved) if each.is_unknown or each.is_used_up]
         self.undecided = dict.fromkeys(each.timer.params["item"] for each in planned)
 
     def has_done(self, item: str) -> bool:

@@ -311,13 +311,15 @@ def _failure_lines(agent: str, row: PlannedRow) -> list[Block]:
     called = _call_text(row.action, row.params)
     times = f" {row.failures} times" if row.failures > 1 else ""
     what = f"{called} has failed{times}"
-    if row.state == "unknown":
+    if row.state == "failed":
+        what += ", and has no retries left"
+    elif row.state == "unknown":
         what = f"nobody knows whether {called} was done"
     commands = f"muster state retry {agent} {row.id}, or muster state forget {agent} {row.id}"
     return [f"{what}: {row.why}", f"  {commands}, which deletes it"]
 
 
-STEPS: Final = {"begun": "under way", "unknown": "waits for you"}
+STEPS: Final = {"begun": "under way", "unknown": "waits for you", "failed": "failed"}
 
 
 def _steps_view(result: StateResult) -> list[Block]:

@@ -122,7 +122,7 @@ class StateHandlers(Handlers[AgentHandlerContext]):
         entries.pop(PURGE_MARKER, None)
         planned = planned_in(called_name(agent), saved)
         schedules = [(t.due_wall, t.action, t.params) for t in saved.timers if t.period_s]
-        waiting = [each for each in planned if not each.has_begun]
+        waiting = [each for each in planned if not (each.has_begun or each.is_used_up)]
         return p.StateResult(
             name=params.name,
             state=msgspec.msgpack.decode(saved.state) if saved.state else {},
@@ -243,7 +243,7 @@ def _apart_state(value: bytes) -> p.ApartState:
 
 
 def _planned_row(planned: PlannedAction) -> p.PlannedRow:
-    state = "waiting"
+    state = "failed" if planned.is_used_up else "waiting"
     if planned.has_begun:
         state = "unknown" if planned.is_unknown else "begun"
     return p.PlannedRow(

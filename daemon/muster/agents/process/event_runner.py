@@ -2,7 +2,8 @@
 
 **Planned actions** (`agents.planned`). One that fails is retried with backoff, perhaps by a
 corrected version of the agent. An `async` one has side effects. It is only retried if its author
-has allowed `retries`, or if it has not begun. Otherwise, an operator decides.
+has allowed `retries`, or if it has not begun. Otherwise, and after the last of its `retries`, an
+operator decides.
 
 **Steps** are `async` actions with an entry in `failures`. A called one is planned, too, so that the
 agent learns of its failure also if the host dies. If anything interrupts a try, the next start ends
@@ -264,7 +265,13 @@ class EventRunner:
     def _failed(
         self, planned: PlannedAction, event: ActionFailed, cause: Cause | None, now: float
     ) -> tuple[Effect, ...]:
-        """A planned `async` action has failed, after all its `retries`."""
+        """A try of a planned `async` action has failed."""
+        if event.attempts and planned.tries:
+            event = dataclasses.replace(event, attempts=planned.failures + 1)
+            is_transient = is_one_of(event.error, self._agent.action(event.action).retry_on)
+            if is_transient and event.attempts < planned.tries:  # the agent learns only of the last
+                self._plans.retry_later(planned, failure(event.error).why, now)
+                return ()
         effects, error = self._transactions.run(event, cause, now)
         if error is not None:
             effects = after_error(error, None)

@@ -193,15 +193,19 @@ class DurableAgentHost(AgentHost):
         assert self._nursery is not None, "effects come from an agent that runs"
         self._nursery.start_soon(fire)
 
-    def _prepared(self, declared: Action) -> Action:
+    def _prepared(self, declared: Action, effect: RunAction) -> Action:
         """Retry an action after an error only if its author has allowed that (`may_repeat`). The
-        mailbox counts the tries of a step. Errors go to the caller, and do not end the agent."""
+        mailbox counts the tries of a step, and of a planned action. Errors go to the caller, and do
+        not end the agent."""
         NAME.set(declared.name)
         if (prepared := self._prepared_actions.get(declared.name)) is None:
             retries_here = declared.may_repeat and not self.agent.is_step(declared.name)
             retries = declared.retries if retries_here else 0
             prepared = replace(declared, retries=retries, errors=(Exception,))
             self._prepared_actions[declared.name] = prepared
+        planned = self._mailbox.plans.get(effect.call_id)
+        if prepared.retries and planned is not None and planned.tries:
+            return replace(prepared, retries=0)
         return prepared
 
     @functools.cached_property

@@ -152,9 +152,11 @@ class Plans:
         self._actions.pop(id_, None)
 
     def reschedule(self, planned: PlannedAction, cause: Cause | None, now: float) -> None:
-        """Store a new record of an action that was planned before, and set its timer."""
+        """Store a new record of an action that was planned before. Set its timer, unless it has no
+        try left."""
         self.put(planned)
-        self.postpone(planned, planned.due_wall - self._wall(), cause, now)
+        if not planned.is_used_up:
+            self.postpone(planned, planned.due_wall - self._wall(), cause, now)
 
     def postpone(
         self, event: PlannedAction | Tick, delay_s: float, cause: Cause | None, now: float
@@ -163,14 +165,21 @@ class Plans:
         self._timers.requeue(Schedule(event, delay_s), cause, now)
 
     def retry_later(self, planned: PlannedAction, reason: str, now: float) -> None:
-        """An action has failed: retry it after its backoff."""
-        retry = planned.failed(reason, wall=self._wall())
+        """An action has failed: retry it after its backoff, if it has a try left."""
+        backoff_s = None
+        if tries := limit_of(self._agent, planned):
+            planned = planned.limited_to(tries)
+            backoff = self._agent.action(planned.timer.action).backoff
+            backoff_s = 0.0 if reason == INTERRUPTED else backoff.longest_s(planned.failures)
+        else:
+            planned = replace(planned, tries=0)  # an earlier version may have had a limit
+        retry = planned.failed(reason, wall=self._wall(), backoff_s=backoff_s)
         self.put(retry)
         if len(self._state.value) + self.size <= STATE_BYTES_MAX:
             self.reschedule(retry, None, now)
             return
         # There is no space to record the failure: save the action as if it was never tried.
-        retry = replace(planned, failures=0, has_begun=False, next_wall=0.0)
+        retry = replace(planned, failures=0, has_begun=False, next_wall=0.0, tries=0)
         self.put(retry)
         self.postpone(retry, BACKOFF_MAX_S, None, now)
 
@@ -239,8 +248,8 @@ class Plans:
 
     def resume(self, now: float, *, is_start: bool) -> None:
         """Set timers for the saved actions. The agent sets those of its `schedules` when it starts.
-        `is_start`: retry at once all that have failed before. This may be a corrected version,
-        unless an action has ended the process."""
+        `is_start`: retry at once all that have failed before, and have a try left. This may be a
+        corrected version, unless an action has ended the process."""
         ended_in = self.ended_in
         self.ended_in = ""
         self._schedules.record_crash(ended_in)
@@ -251,7 +260,7 @@ class Plans:
             if planned.id in self._actions:  # an earlier release may have saved two equal ones
                 planned = self.draft(timer.action, timer.params, timer.due_wall)
             is_step = self._agent.is_step(planned.timer.action)
-            if planned.id in self._in_flight:
+            if planned.id in self._in_flight or planned.is_used_up:
                 self.put(planned)
             elif planned.has_begun and is_step:  # `EventRunner` ends this try when it is due
                 reason = planned.why if planned.is_unknown else INTERRUPTED
@@ -261,6 +270,8 @@ class Plans:
                 self.put(planned.unknown(planned.why or INTERRUPTED))
             elif planned.id == ended_in:
                 self.retry_later(planned, ENDED, now)
+            elif planned.has_begun and planned.tries:
+                self.retry_later(planned, INTERRUPTED, now)
             else:
                 at = planned.next_wall
                 if is_start and not ended_in and not is_step:
@@ -277,9 +288,19 @@ def may_repeat(agent: Agent, planned: PlannedAction) -> bool:
     return declared.may_repeat or agent.is_for_failures(declared) or not declared.is_effectful
 
 
+def limit_of(agent: Agent, planned: PlannedAction) -> int:
+    """How many tries the `retries` of this action allow; 0 if it declares none."""
+    try:
+        declared = agent.action(planned.timer.action)
+    except UsageError:
+        return 0
+    return 1 + declared.retries if declared.has_own_retries else 0
+
+
 def may_have_begun(agent: Agent, saved: SavedState) -> list[SavedTimer]:
     """The planned actions that the last host may have started after this save. An `async` one that
-    may be repeated starts without a save, and other services know it by its id."""
+    may be repeated without a limit starts without a save, and so does any that may be repeated
+    under an earlier release. Other services know it by its id."""
     timers = [
         planned.timer
         for planned in sorted(planned_in(agent.name, saved), key=lambda each: each.due_wall)

@@ -28,7 +28,7 @@ from muster.agents.process.event_checks import (
 )
 from muster.agents.process.in_flight import InFlightActions
 from muster.agents.process.open_calls import OpenCalls
-from muster.agents.process.plans import Plans, may_repeat, tries_of
+from muster.agents.process.plans import Plans, limit_of, may_repeat, tries_of
 from muster.runtime._capacity import check_size
 from muster.runtime._saved_form import saved_arguments
 from muster.runtime.actions import given_arguments, is_one_of
@@ -156,7 +156,13 @@ class Transactions:
         if self._agent.is_step(planned.timer.action):
             saved = saved_arguments(self._agent, planned.timer.action, params)
             return planned.step_begun(tries_of(self._agent, planned.timer.action), saved)
-        return planned if may_repeat(self._agent, planned) else planned.begun()
+        if not may_repeat(self._agent, planned):
+            return replace(planned, tries=0).begun()
+        if tries := limit_of(self._agent, planned):  # so this try also counts if the host dies
+            begun = replace(planned.limited_to(tries), has_begun=True)
+            if self._plans.fits(begun):
+                return begun
+        return replace(planned, tries=0) if planned.tries else planned
 
     def _recorded(self, effect: Caused, started_ids: list[str]) -> Caused:
         """Record the action that this effect starts, if it has to survive the death of its host: a

@@ -1,0 +1,131 @@
+"""An explicit `retries` limits the tries of a planned action."""
+
+import pytest
+
+import muster
+from muster.agents.handlers.states import _planned_row
+from muster.testing import Cluster
+from muster_protocol.agents.planned import planned_in, problem
+from muster_protocol.agents.state import SAVED_STATES
+from muster_protocol.programs.records import STATES
+from muster_protocol.store.commands import List
+
+# The record of the attempts has to outlive a host.
+pytestmark = pytest.mark.filterwarnings("ignore::muster.testing.UnsavedDataWarning")
+
+DAY = 86_400.0
+SLOWLY = muster.Backoff(first_s=100.0, max_s=1_000.0)
+
+errors = []
+"""What the next attempts raise."""
+attempts = []
+
+
+@pytest.fixture(autouse=True)
+def nothing_was_tried_yet():
+    errors.clear()
+    attempts.clear()
+
+
+class Asks(muster.Agent):
+    def attempt(self):
+        attempts.append(self.current.wall)
+        if errors:
+            raise errors.pop(0)
+
+    @muster.action
+    def begin(self, name: str) -> None:
+        self.plan(0.0, getattr(Asks, name))
+
+    @muster.action(retries=2, backoff=SLOWLY)
+    async def ask(self) -> None:
+        self.attempt()
+
+    @muster.action(retries=2, backoff=SLOWLY, exclusive=True)
+    async def turn(self) -> None:
+        self.attempt()
+
+    @muster.action(retries=2, backoff=SLOWLY)
+    def plain(self) -> None:
+        self.attempt()
+
+    @muster.action(retries=0)
+    def once(self) -> None:
+        self.attempt()
+
+    @muster.action
+    def unlimited(self) -> None:
+        self.attempt()
+
+    @muster.action(retries=1)
+    async def interrupted(self) -> None:
+        await self.cluster.agent("other").call(Other.count)
+
+    @muster.action
+    async def step(self) -> None:
+        raise ValueError("no")
+
+    @muster.action(retries=2, backoff=SLOWLY)
+    async def undo(self) -> None:
+        self.attempt()
+
+    failures = {step: undo}  # noqa: RUF012 (it is only read)
+
+
+class Other(muster.Agent):
+    @muster.action
+    def count(self) -> None:
+        attempts.append(self.current.wall)
+
+
+def planned(cluster):
+    (entry,) = [e for e in cluster._store.applied.read(List(STATES)).entries if "asks" in e.key]
+    return planned_in("asks", SAVED_STATES.decode(entry.value))
+
+
+@pytest.mark.parametrize("name", ["ask", "turn", "plain", "step"])
+@pytest.mark.parametrize("kinds", [[ValueError], [OSError], [ValueError, OSError]])
+async def test_a_planned_action_stops_after_its_retries(name, kinds, autojump_clock):
+    errors.extend(kinds * 10)
+    async with Cluster(Asks) as cluster:
+        await cluster.agent("asks").call(Asks.begin, name)
+        await cluster.advance(DAY)
+        await cluster.kill_host()
+        await cluster.advance(DAY)
+        (failed,) = planned(cluster)
+    assert [at - attempts[0] for at in attempts] == pytest.approx([0, 100, 300], abs=1)
+    assert _planned_row(failed).state == "failed"
+    assert "has failed 3 times, and has no retries left" in problem([failed])
+
+
+async def test_an_operator_adds_one_try_at_a_time(autojump_clock):
+    errors.extend([ValueError] * 2)
+    async with Cluster(Asks) as cluster:
+        await cluster.agent("asks").call(Asks.begin, "once")
+        for count in (1, 2):
+            await cluster.advance(DAY)
+            assert len(attempts) == count
+            assert any("no retries left" in text for text in cluster._agents.problems().values())
+            await cluster.agent("asks").call("muster.retry", ids=[planned(cluster)[0].id])
+        await cluster.advance(1.0)
+        assert (len(attempts), planned(cluster)) == (3, [])
+
+
+async def test_a_plain_action_without_retries_is_retried_until_it_succeeds(autojump_clock):
+    errors.extend([ValueError] * 8)
+    async with Cluster(Asks) as cluster:
+        await cluster.agent("asks").call(Asks.begin, "unlimited")
+        await cluster.advance(DAY)
+        assert (len(attempts), planned(cluster)) == (9, [])
+
+
+async def test_a_try_counts_if_its_host_dies(autojump_clock):
+    async with Cluster(Asks, Other) as cluster:
+        cluster.kill_host_during("count")
+        await cluster.agent("asks").call(Asks.begin, "interrupted")
+        await cluster.advance(1.0)
+        cluster.kill_host_during("count")
+        await cluster.advance(DAY)
+        (failed,) = planned(cluster)
+    assert (len(attempts), cluster.deaths) == (2, 2)
+    assert "no retries left: it was interrupted" in problem([failed])
