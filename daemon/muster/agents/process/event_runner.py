@@ -44,6 +44,7 @@ from muster.runtime.directives import (
     ActionSucceeded,
     Asked,
     Cause,
+    Caused,
     Fail,
     Invoke,
     Reply,
@@ -97,6 +98,9 @@ class EventRunner:
         """
         self._step_callers: dict[str, int] = {}
         """The requests that wait for a further try of a step, by its id."""
+        self._ticks: dict[str, Tick] = {}
+        """The schedule that has started each planned action, by its id. That of an `async` action
+        without a record is its `token`."""
 
     def handle(self, event: Any, now: float) -> tuple[Effect, ...]:
         """Run one event, or for a `DeadlineReached`, all that are due."""
@@ -154,14 +158,31 @@ class EventRunner:
         """Run an event that belongs to no planned action. It is not retried."""
         effects, error = self._run_action(event, cause, now)
         if isinstance(event, Tick):
-            scheduled = self._agent.every(event).action
-            if not scheduled.is_effectful:
-                self._schedules.record_result(scheduled.name, error)
+            if self._agent.every(event).action.is_effectful and error is None:
+                effects = tuple([self._started_by(event, effect) for effect in effects])
+            else:
+                self._schedules.record_result(event, error)
             if error is not None:  # its next run is due all the same
                 self._plans.schedule(self._agent.next_tick(event, now), cause, now)
         if error is None:
             return effects
         return after_error(error, event.request if isinstance(event, Asked) else None)
+
+    def _started_by(self, tick: Tick, effect: Effect) -> Effect:
+        """If this effect starts the action of a schedule, let its end count for that schedule."""
+        if not (isinstance(effect, Caused) and isinstance(run := effect.effect, RunAction)):
+            return effect
+        if not run.call_id:
+            return Caused(dataclasses.replace(run, token=tick), effect.cause)
+        self._ticks = {id_: each for id_, each in self._ticks.items() if id_ in self._plans}
+        self._ticks[run.call_id] = tick
+        return effect
+
+    def _record_result(self, event: ActionEnded, error: Exception | None) -> None:
+        """If a schedule has started this `async` action, count its result."""
+        tick = self._ticks.get(event.call_id, event.token)
+        if isinstance(tick, Tick) and self._agent.every(tick).action.name == event.action:
+            self._schedules.record_result(tick, error)
 
     def _run_planned(
         self, planned: PlannedAction, cause: Cause | None, now: float
@@ -197,11 +218,11 @@ class EventRunner:
             return _answer(event, self._calls)
         if isinstance(event, ActionSucceeded) and isinstance(event.result, TurnResult):
             return self._commit_turn(planned, event, cause, now)
-        if event.request is None:
-            self._schedules.record_result(event.action, getattr(event, "error", None))
         if isinstance(event, ActionSucceeded):
+            self._record_result(event, None)
             return self._succeeded(planned, event, cause, now)
         if planned is None:
+            self._record_result(event, event.error)
             return self._run_plain(event, cause, now)
         if self._agent.is_step(event.action):
             return self._step_failed(planned, event, cause, now)
@@ -213,8 +234,8 @@ class EventRunner:
         """A turn has returned. If its changes cannot be saved, it has failed."""
         self._plans.remove(event.call_id)
         effects, error = self._transactions.run(event, cause, now)
-        if event.request is None:
-            self._schedules.record_result(event.action, error)
+        if error is None or planned is None:
+            self._record_result(event, error)
         if error is None:
             return effects
         if planned is None:
@@ -272,6 +293,7 @@ class EventRunner:
             if is_transient and event.attempts < planned.tries:  # the agent learns only of the last
                 self._plans.retry_later(planned, failure(event.error).why, now)
                 return ()
+        self._record_result(event, event.error)
         effects, error = self._transactions.run(event, cause, now)
         if error is not None:
             effects = after_error(error, None)
@@ -291,6 +313,7 @@ class EventRunner:
         self, planned: PlannedAction, event: ActionFailed, cause: Cause | None, now: float
     ) -> tuple[Effect, ...]:
         """A try of a step has failed. Its caller waits for the last one."""
+        self._record_result(event, event.error)
         if event.attempts:
             tries = planned.failures + 1
             event = dataclasses.replace(event, attempts=tries, params=planned.timer.params)

@@ -5,7 +5,8 @@ The next run of each is saved with the state, so a schedule keeps its rhythm aft
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
 
 from muster.runtime.agent import Agent, Tick
 from muster.runtime.directives import Schedule
@@ -26,8 +27,8 @@ class Schedules:
         """Saved runs whose schedules have not started here yet."""
         self._next_runs: dict[int, SavedTimer] = {}
         """By the index of the schedule."""
-        self._failing: dict[str, PlannedAction] = {}
-        """The actions whose last run has failed, by name."""
+        self._failing: dict[int, PlannedAction] = {}
+        """The schedules whose last run has failed, by index."""
 
     @property
     def size(self) -> int:
@@ -41,7 +42,7 @@ class Schedules:
         return self._next_runs.values()
 
     def failing(self) -> Iterable[PlannedAction]:
-        """The actions whose last run has failed."""
+        """The schedules whose last run has failed."""
         return self._failing.values()
 
     def load(self, timers: Iterable[SavedTimer]) -> None:
@@ -62,21 +63,29 @@ class Schedules:
         delay_s = saved.due_wall - self._wall()
         return Schedule(Tick(tick.index, now + delay_s), delay_s)
 
-    def record_result(self, action: str, error: Exception | None) -> None:
-        """An action has ended that nobody has called. Count the failures of a scheduled one."""
-        timer = next((run for run in self._next_runs.values() if run.action == action), None)
-        if error is None or isinstance(error, Refused) or timer is None:
-            self._failing.pop(action, None)
+    def record_result(self, tick: Tick, error: Exception | None) -> None:
+        """A run of this schedule has ended. Count its failures in a row."""
+        if error is None or isinstance(error, Refused):
+            self._failing.pop(tick.index, None)
         else:
-            before = self._failing.get(action) or PlannedAction("", timer)
-            self._failing[action] = before.failed(failure(error).why, wall=0.0)
+            self._record_failure(tick, failure(error).why, self._agent.every(tick).params)
+
+    def _record_failure(self, tick: Tick, reason: str, params: Mapping[str, Any]) -> None:
+        """`params`: they show the operator which schedule of the action it is."""
+        timer = SavedTimer(0.0, self._agent.every(tick).action.name, dict(params))
+        before = self._failing.get(tick.index)
+        run = PlannedAction(f"(schedule {tick.index + 1})", timer, before.failures if before else 0)
+        self._failing[tick.index] = run.failed(reason, wall=0.0)
 
     def record_crash(self, action: str) -> None:
         """This action has ended the agent's last process. If it has a schedule, that starts anew: a
         missed run would come at once."""
-        for timer in [loaded for loaded in self._loaded if loaded.action == action]:
-            self._loaded.remove(timer)
-            self._failing[action] = PlannedAction("", timer).failed(ENDED, wall=0.0)
+        if all(loaded.action != action for loaded in self._loaded):
+            return
+        self._loaded = [loaded for loaded in self._loaded if loaded.action != action]
+        for first in self._agent.first_ticks(0.0):  # only the action's name is known
+            if self._agent.every(first.event).action.name == action:
+                self._record_failure(first.event, ENDED, {})
 
     def checkpoint(self) -> dict[int, SavedTimer]:
         """The next runs, for `roll_back`."""

@@ -393,7 +393,7 @@ def test_the_problem_names_a_schedule_that_fails_again_and_again() -> None:
     story.wait(25.0)
     assert not story._mailbox.problem
     story.wait(35.0)
-    assert story._mailbox.problem.startswith("its planned Add has failed 3 times: ")
+    assert story._mailbox.problem.startswith("its planned Add item=bug has failed 3 times: ")
 
 
 def test_two_equal_planned_actions_of_an_earlier_release_are_both_done() -> None:
