@@ -393,6 +393,9 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
                                                protocol("agents.planned:BACKOFF_MAX_S"),
                                                protocol("agents.planned:FAILURES_FOR_PROBLEM")],
         "shards of a keyed class": [protocol("programs.agent_names:SHARDS")],
+        "backoff of a keyed agent that could not wake": [
+            daemon("agents.process.shard:WAKE_BACKOFF_FIRST_S"),
+            daemon("agents.process.shard:FAILED_RETRY_INTERVAL_S")],
         "idle keyed agent sleeps": [protocol("agents.shard:IDLE_TIMEOUT_S"),
                                     protocol("agents.shard:CROWDED_IDLE_TIMEOUT_S"),
                                     protocol("agents.shard:AWAKE_BYTES_MAX")],

@@ -289,7 +289,7 @@ class _Single(_Run):
             _ports(process),
             nursery=None,  # type: ignore[arg-type]  # nothing here starts a task
             acted=lambda: None,
-            begins_anew=False,
+            has_failed=False,
             quiet_since=0.0,
         )
         self._process = process

@@ -27,13 +27,18 @@ from muster_protocol.agents.link import (
     SignalForAgent,
     ToAgent,
 )
-from muster_protocol.agents.planned import MIGRATE, planned_in
+from muster_protocol.agents.planned import MIGRATE, RESET, planned_in
 from muster_protocol.agents.process_control import StartAgent
 from muster_protocol.agents.state import CLOCK_CHANGE_S, SAVED_STATES, SavedState
 from muster_protocol.effects import DeadlineReached
 
 Delivery = tuple[AgentCall, Respond] | SignalForAgent
 """A call or a signal for one agent."""
+
+
+def is_reset(delivery: Delivery) -> bool:
+    """Whether an operator wants the agent to begin with a new state."""
+    return not isinstance(delivery, SignalForAgent) and delivery[0].action == RESET
 
 
 class KeyedHost(DurableAgentHost):
@@ -84,16 +89,17 @@ class KeyedRun(AgentRun):
         *,
         nursery: trio.Nursery,
         acted: Callable[[], None],
-        begins_anew: bool,
+        has_failed: bool,
         quiet_since: float,
     ) -> None:
-        """`acted`: is called when an `async` action has ended. `begins_anew`: an operator has reset
-        the agent, because its saved state does not fit. `quiet_since`: the last call or signal came
-        no later. The rest is as in `AgentRun`."""
+        """`acted`: is called when an `async` action has ended. `has_failed`: it could not wake the
+        last time, so a reset must not need its saved state. `quiet_since`: the last call or signal
+        came no later. The rest is as in `AgentRun`."""
         super().__init__(start, agent, ports)
         self._nursery = nursery
         self._acted = acted
-        self._begins_anew = begins_anew
+        self._has_failed = has_failed
+        self._begins_anew = False
         self._waiting: list[Delivery] = []
         """Calls and signals that have come before the saved state."""
         self._rests = False
@@ -143,6 +149,9 @@ class KeyedRun(AgentRun):
             assert isinstance(message, AgentOpened)
             if 0 < self.expires_at_revision == message.revision and not self._waiting:
                 self._has_expired = self._begins_anew = True
+            if self._has_failed and any(map(is_reset, self._waiting)):
+                self._begins_anew = True
+                self._waiting.sort(key=is_reset, reverse=True)  # it would undo the calls before it
             if self._begins_anew:
                 message = AgentOpened(message.agent, message.epoch, message.revision, None)
             self._prepare(message, self._ownership)

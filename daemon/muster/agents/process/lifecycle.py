@@ -147,6 +147,10 @@ class TakenOver(LocalError):
     """This run of the agent must end: another holder has its state, or may get it."""
 
 
+class StateDoesNotFit(UsageError):
+    """This version of the code cannot use a saved state, even after `migrate`."""
+
+
 class _AgentBus(Bus):
     """The bus of one agent. It sends the agent's signals to the daemon, which distributes them."""
 
@@ -550,7 +554,7 @@ def taken_over(opened: AgentOpened, start: StartAgent, agent: Agent, *, wall: fl
 
 def restored(saved: SavedState, agent: Agent) -> Any:
     """The saved state, as a value of the agent's state type. If the state does not fit that type,
-    `Agent.migrate` converts it first. Errors: UsageError if it does not fit even then."""
+    `Agent.migrate` converts it first. Errors: StateDoesNotFit."""
     if not saved.state:
         return agent.state
     raw = msgspec.msgpack.decode(saved.state)
@@ -558,7 +562,7 @@ def restored(saved: SavedState, agent: Agent) -> Any:
     if reason:
         state, reason = _converted(call_plain(agent.migrate, raw), agent)
     if reason:
-        raise UsageError(f"{reason}: convert the saved state in `migrate`")
+        raise StateDoesNotFit(f"{reason}: convert the saved state in `migrate`")
     return state
 
 

@@ -4,8 +4,10 @@ To the worker and the daemon, a shard looks like one agent. Here, each call and 
 agent with its key (`keyed`). `AwakeAgents` decides how long it stays awake. One task handles the
 events of all agents, so the worker knows which shard is running (`last_step`).
 
-An agent that fails ends alone: it is read again for the next call. If its state does not fit this
-version of the code, its calls are refused, and its state stays as it is.
+An agent that fails ends alone: it is read again for the next call. If it cannot wake, the calls
+that wait are refused, and its state stays as it is. Each further call or signal tries again. So
+does a timer, because the agent may have planned something, unless its state does not fit this
+version of the code.
 """
 
 from __future__ import annotations
@@ -17,11 +19,12 @@ import traceback
 from collections.abc import Callable
 from typing import Final
 
+import msgspec
 import trio
 from msgspec.structs import replace
 
-from muster.agents.process.keyed import Delivery, KeyedRun
-from muster.agents.process.lifecycle import KEY, Ports, TakenOver, actions_grace_s
+from muster.agents.process.keyed import Delivery, KeyedRun, is_reset
+from muster.agents.process.lifecycle import KEY, Ports, StateDoesNotFit, TakenOver, actions_grace_s
 from muster.agents.process.open_calls import Respond
 from muster.runtime.agent import Agent
 from muster_protocol.agents.link import (
@@ -36,9 +39,9 @@ from muster_protocol.agents.link import (
     SignalForAgent,
     ToAgent,
 )
-from muster_protocol.agents.planned import RESET
 from muster_protocol.agents.process_control import StartAgent
 from muster_protocol.agents.shard import IDLE_TIMEOUT_S, AwakeAgents, PutToSleep, Timers, Wake
+from muster_protocol.backoff import ExponentialBackoff
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.errors import LocalError
 from muster_protocol.programs.agent_names import key_of
@@ -47,8 +50,19 @@ from muster_protocol.signals import signal as signals
 FAILED_RETRY_INTERVAL_S: Final = 60.0
 """An agent that has failed wakes for what it has planned after this time."""
 
+WAKE_BACKOFF_FIRST_S: Final = 1.0
+WAKE_BACKOFF: Final = ExponentialBackoff(WAKE_BACKOFF_FIRST_S, FAILED_RETRY_INTERVAL_S)
+"""The delays after which an agent that could not wake is tried again."""
+
 TURN_MAX: Final = 64
 """Events that the shard handles before other tasks get their turn."""
+
+
+class _FailedWake(msgspec.Struct, frozen=True):
+    """Why an agent could not wake, and how often in a row."""
+
+    reason: str
+    count: int
 
 
 class ShardRun:
@@ -65,8 +79,8 @@ class ShardRun:
         self._awake: dict[str, KeyedRun] = {}
         self._timers = Timers()
         """When something is due for an awake agent."""
-        self._incompatible: dict[str, str] = {}
-        """Why this version cannot run an agent, by key."""
+        self._failed: dict[str, _FailedWake] = {}
+        """The agents that could not wake the last time, by key."""
         self._started_at = self._clock.now()
         self._blank_since: dict[str, float] = {}
         """`KeyedRun.quiet_since` of the sleeping agents of which only answers are left."""
@@ -126,7 +140,8 @@ class ShardRun:
     @property
     def problem(self) -> str:
         """The problem of one of its agents, for operators; "" if all is well."""
-        problems = {key: run.problem for key, run in self._awake.items()} | self._incompatible
+        problems = {key: run.problem for key, run in self._awake.items()}
+        problems |= {key: failed.reason for key, failed in self._failed.items()}
         key = next((key for key, problem in problems.items() if problem), None)
         return "" if key is None else f"{key}: {problems[key]}"
 
@@ -139,24 +154,23 @@ class ShardRun:
             run.connected()
 
     def _send_open(self) -> None:
-        start = self.start
+        if self._opening.expire_after_s:
+            self._marked = max(self._marked, self.start.epoch)
+        self._ports.send(replace(self._opening, lists=not self._is_listed))
+
+    @functools.cached_property
+    def _opening(self) -> OpenShard:
+        """It is made once: at a later connection, an error of the constructor would end the whole
+        process."""
         agent = self._make_agent()
-        if agent.own_expiry_s:
-            self._marked = max(self._marked, start.epoch)
         patterns = tuple(agent.patterns())
-        lists = not self._is_listed
-        self._ports.send(OpenShard(start.agent, start.epoch, patterns, lists, agent.own_expiry_s))
+        return OpenShard(self.start.agent, self.start.epoch, patterns, False, agent.own_expiry_s)
 
     def receive_call(self, call: AgentCall, caller: Respond) -> None:
         """Take a call."""
         key = key_of(call.agent)
-        reason = self._incompatible.get(key)
         if self._is_stopping or not key:
             caller(NotHere(0))
-        elif reason and call.action != RESET:
-            caller(
-                CallReply(0, encode(CallOutcome(refusal="failed", why=reason, is_forgotten=True)))
-            )
         else:
             self._post(functools.partial(self._deliver, key, (call, caller)))
 
@@ -173,7 +187,7 @@ class ShardRun:
             self._post(functools.partial(self._expire, message))
         elif isinstance(message, SignalForAgent):
             key = str(signals.decode(message.signal).data["key"])
-            if not (self._is_stopping or key in self._incompatible):
+            if not self._is_stopping:
                 self._post(lambda: self._deliver(key, message))
         else:
             self._post(functools.partial(self._forward, key_of(message.agent), message))
@@ -214,12 +228,12 @@ class ShardRun:
             self._do(step)
 
     def _expire(self, message: ExpireAgents) -> None:
-        """Callers have failed on an agent that does not fit, so that one is not idle."""
+        """Callers have failed on an agent that could not wake, so that one is not idle."""
         self._marked = max(self._marked, message.marked)
         for run in self._awake.values():
             run.marked = self._marked
         for key, revision in message.revisions.items():
-            if key not in self._awake and key not in self._incompatible:
+            if key not in self._awake and key not in self._failed:
                 self._expiring[key] = revision
                 self._agents.listed({key: 0.0})
 
@@ -257,7 +271,7 @@ class ShardRun:
             for wake in self._agents.active(key, now=self._clock.now()):
                 self._do(wake)
         if self._is_stopping or key not in self._awake:
-            self._reject(delivery)
+            self._reject(key, delivery)
         else:
             self._handle(key, functools.partial(self._awake[key].deliver, delivery))
 
@@ -281,7 +295,7 @@ class ShardRun:
             self._ports,
             nursery=self._nursery,
             acted=lambda: self._post(lambda: self._acted(key, run)),
-            begins_anew=bool(self._incompatible.pop(key, "")),
+            has_failed=key in self._failed,
             quiet_since=self._blank_since.pop(key, self._started_at),
         )
         run.marked = self._marked
@@ -308,6 +322,8 @@ class ShardRun:
     def _after_event(self, key: str) -> None:
         """An agent has handled an event."""
         run = self._awake[key]
+        if self._failed and run.has_begun:
+            self._failed.pop(key, None)
         if run.has_ended_process:
             self.start = replace(self.start, ended_in="")
         if run.has_ended(is_late=self._is_past_grace):
@@ -317,14 +333,21 @@ class ShardRun:
             self._agents.resized(key, run.entries_bytes)
 
     def _fail(self, key: str, error: BaseException) -> None:
+        before = self._failed.pop(key, _FailedWake("", 0))
         reason = str(error)
         if not isinstance(error, LocalError):
-            traceback.print_exception(error)
             reason = f"{type(error).__name__}: {error}"
-        has_begun = key in self._awake and self._awake[key].has_begun
-        if not (has_begun or isinstance(error, TakenOver)):
-            self._incompatible[key] = reason
-        self._end(key, self._clock.wall() + FAILED_RETRY_INTERVAL_S if has_begun else None)
+            if reason != before.reason:
+                traceback.print_exception(error)
+        if key in self._awake and self._awake[key].has_begun:
+            self._end(key, self._clock.wall() + FAILED_RETRY_INTERVAL_S)
+        elif isinstance(error, TakenOver):
+            self._end(key, None)
+        else:
+            self._failed[key] = _FailedWake(reason, before.count + 1)
+            self._expiring.pop(key, None)  # a refused call counts as a use
+            retry_at = self._clock.wall() + WAKE_BACKOFF.delay_s(before.count)
+            self._end(key, None if isinstance(error, StateDoesNotFit) else retry_at)
 
     def _end(self, key: str, wakes_at: float | None) -> None:
         """An agent has ended, and may wake again."""
@@ -334,11 +357,17 @@ class ShardRun:
             if run.is_blank:
                 self._blank_since[key] = run.quiet_since
             for delivery in run.end():
-                self._reject(delivery)
+                self._reject(key, delivery)
 
-    @staticmethod
-    def _reject(delivery: Delivery) -> None:
-        """The agent has never got this. A caller tries again."""
-        if not isinstance(delivery, SignalForAgent):
-            _, caller = delivery
+    def _reject(self, key: str, delivery: Delivery) -> None:
+        """The agent has never got this. A caller tries again, unless the agent could not wake. A
+        reset has a second try, which does without the saved state."""
+        if isinstance(delivery, SignalForAgent):
+            return
+        _, caller = delivery
+        failed = self._failed.get(key)
+        if self._is_stopping or failed is None or (is_reset(delivery) and failed.count == 1):
             caller(NotHere(0))
+        else:
+            refusal = CallOutcome(refusal="failed", why=failed.reason, is_forgotten=True)
+            caller(CallReply(0, encode(refusal)))

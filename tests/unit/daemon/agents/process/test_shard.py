@@ -340,6 +340,56 @@ async def test_an_error_in_the_constructor_concerns_one_agent(autojump_clock, mo
         assert woken == ["anna"]
 
 
+class Migrating(Fragile):
+    """It fails only once its state has come."""
+
+    class State(msgspec.Struct, rename={"items": "names"}):
+        items: list[str] = []
+
+    state_schema = State
+    __init__ = Cart.__init__
+
+    def migrate(self, old):
+        if self.is_broken:
+            raise OSError("no prices")
+        return {"names": old["items"]}
+
+
+@pytest.mark.parametrize("kind", [Fragile, Migrating])
+@pytest.mark.parametrize("trigger", ["call", "signal", "timer"])
+async def test_an_agent_that_could_not_wake_is_tried_again(
+    kind, trigger, autojump_clock, monkeypatch
+):
+    async with Cluster(Cart) as cluster:
+        anna = cluster.agent("cart", "anna")
+        await anna.call("Add", item="tea")
+        await anna.call("AddLater", item="milk", after_s=HOUR if trigger == "timer" else 9 * HOUR)
+        await cluster.replace(cart=kind)
+        monkeypatch.setattr(Fragile, "is_broken", True)
+        with pytest.raises(CallRefused, match="no prices"):
+            await anna.call("Count")
+        await cluster.advance(2 * HOUR)
+        assert "anna: OSError: no prices" in cluster._agents.problems().values()
+        monkeypatch.setattr(Fragile, "is_broken", False)
+        if trigger == "call":
+            await anna.call("Add", item="milk")
+        elif trigger == "signal":
+            await cluster.send(muster.Emit("item.price.changed", {"key": "anna", "item": "milk"}))
+        else:
+            await cluster.advance(61.0)
+        assert cluster.state("cart", "anna").items == ["tea", "milk"]
+        assert not any(cluster._agents.problems().values())
+
+
+async def test_a_new_connection_to_the_daemon_needs_no_constructor(autojump_clock, monkeypatch):
+    sent = []
+    shard = ShardRun(StartAgent("cart/17", 7, "a"), Fragile, Ports(sent.append, None))
+    shard.connected()
+    monkeypatch.setattr(Fragile, "is_broken", True)
+    shard.connected()
+    assert sent[1] == sent[0]
+
+
 async def test_a_signal_reaches_the_agent_that_it_names(autojump_clock):
     async with Cluster(Cart) as cluster:
         await cluster.agent("cart", "ben").call("Count")
