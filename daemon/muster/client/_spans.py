@@ -33,6 +33,8 @@ _CARRIED: Final[contextvars.ContextVar[str | None]] = contextvars.ContextVar(
     "_CARRIED", default=None
 )
 
+VARIABLES: Final = (CONTEXT, _CARRIED)
+
 _API: Final = "opentelemetry.trace"
 
 

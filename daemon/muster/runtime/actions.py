@@ -44,6 +44,7 @@ from muster.client import _spans
 from muster.runtime import _constraints, asyncio_actions
 from muster.runtime._inference import Batch, checked_threads
 from muster.runtime._slots import Slots, SlotTable
+from muster.runtime._test_variables import as_in_test
 from muster.runtime.directives import Fail, Forget, Reply
 from muster.runtime.tracing import TRACE
 from muster_protocol.agents import trace_context, values
@@ -676,7 +677,7 @@ async def attempt(
             if not await slots.wait(declared.timeout_s):
                 reason = "it got no slot, because the thread of a cancelled action still runs"
                 raise ActionTimedOut(f"action {declared.name}: {reason}")
-            with clock.move_on_after(timeout_s):
+            with clock.move_on_after(timeout_s), as_in_test():
                 result = await slots.run(declared.name, timeout_s, once)
                 if declared.read_only:
                     _check_unchanged(declared, before, state)

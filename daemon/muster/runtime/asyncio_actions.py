@@ -23,6 +23,7 @@ import outcome
 import sniffio
 import trio
 
+from muster.runtime._test_variables import as_in_test
 from muster.runtime._threads import new_event_loop
 
 if TYPE_CHECKING:
@@ -124,7 +125,8 @@ def call_plain(function: Callable[..., T], *args: Any) -> T:
     library = sniffio.thread_local.name
     sniffio.thread_local.name = None
     try:
-        return function(*args)
+        with as_in_test():
+            return function(*args)
     except (Exception, SystemExit, KeyboardInterrupt):
         raise
     except BaseException as error:

@@ -12,6 +12,7 @@ requests, so `Requests` decides when the clock may jump:
 from __future__ import annotations
 
 import contextlib
+import contextvars
 import functools
 import math
 import threading
@@ -22,9 +23,11 @@ from contextlib import AbstractAsyncContextManager
 from typing import Any, Final, TypeVar
 
 import outcome
+import sniffio
 import trio
 import trio.testing
 
+from muster.runtime._test_variables import ChangedVariables
 from muster.testing._time import Pace, Speed
 from muster_protocol.errors import UsageError
 
@@ -81,9 +84,13 @@ class Background:
     """The thread of one scenario."""
 
     def __init__(
-        self, block: AbstractAsyncContextManager[Pace], has_jobs: Callable[[], bool]
+        self,
+        block: AbstractAsyncContextManager[Pace],
+        has_jobs: Callable[[], bool],
+        variables: ChangedVariables,
     ) -> None:
-        """Start the thread, which enters `block`."""
+        """Start the thread, which enters `block` with the caller's context variables."""
+        self._variables = variables
         self._block = block
         self._requests = Requests(has_jobs)
         self._open: set[Future[Any]] = set()
@@ -93,7 +100,10 @@ class Background:
         self._stopping = trio.Event()
         self._scope = trio.CancelScope()
         self._token: Future[trio.lowlevel.TrioToken] = Future()
-        self._thread = threading.Thread(target=self._run, name="muster-scenario", daemon=True)
+        context = contextvars.copy_context()
+        context.run(sniffio.current_async_library_cvar.set, None)  # anyio names the test's loop
+        run = functools.partial(context.run, self._run)
+        self._thread = threading.Thread(target=run, name="muster-scenario", daemon=True)
         self._thread.start()
 
     @property
@@ -138,6 +148,7 @@ class Background:
         return future
 
     def _submit(self, function: Callable[[], Awaitable[T]], is_poll: bool) -> Future[T]:
+        self._variables.record()
         result = self._new_future()
         if self._ended.done():
             self._fail_open_requests()

@@ -12,6 +12,7 @@ from typing import Any, Self, TypeVar, cast
 import trio
 import trio.testing
 
+from muster.runtime._test_variables import CHANGED, ChangedVariables
 from muster.runtime._threads import track_run_sync
 from muster.testing._background import Background
 from muster.testing._time import Pace, ScenarioClock, VirtualClock
@@ -67,6 +68,7 @@ class Scenario(abc.ABC):
         self._pace = Pace(clock)
         self.clock = ScenarioClock(self._pace)
         trio.lowlevel.add_instrument(self._pace)
+        token = CHANGED.set(self._variables)
         try:
             async with self._open():
                 yield self._pace
@@ -76,16 +78,19 @@ class Scenario(abc.ABC):
             if leaf is group:
                 raise
         finally:
+            CHANGED.reset(token)
             trio.lowlevel.remove_instrument(self._pace)
         raise leaf
 
     def _start_background(self) -> Background:
-        self._background = Background(self._block(), self._has_jobs)
+        self._variables = ChangedVariables()
+        self._background = Background(self._block(), self._has_jobs, self._variables)
         return self._background
 
     async def __aenter__(self) -> Self:
         if trio.lowlevel.in_trio_run():
             self._background = None
+            self._variables = ChangedVariables()
             await self._exit.enter_async_context(self._block())
             return self
         import asyncio
@@ -113,6 +118,8 @@ class Scenario(abc.ABC):
 
     async def _run(self, function: Callable[[], Awaitable[T]], *, is_poll: bool = False) -> T:
         """Await a function of trio. `is_poll`: as in `Requests`."""
+        if self._background is None:
+            self._variables.record()
         if self._background is None or self._background.is_current:
             return await function()
         return await self._background.run(function, is_poll=is_poll)
