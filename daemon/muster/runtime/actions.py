@@ -35,7 +35,7 @@ import math
 import warnings
 from collections.abc import Callable, Mapping, MutableMapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, TypedDict, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Final, NoReturn, TypedDict, TypeVar, Unpack, overload
 
 import msgspec
 import trio
@@ -66,6 +66,7 @@ from muster_protocol.signals.signal import Signal
 if TYPE_CHECKING:
     from muster.base.world import Clock
     from muster.client.batches.futures import PicklingExecutor
+    from muster.client.typed.queue import AsyncQueue
     from muster.client.typed.shared import AsyncShared
     from muster.client.typed.variable import AsyncVariableCalls
     from muster.runtime.directives import Cause, RequestId
@@ -169,8 +170,8 @@ OtherAgent = AsyncCalls
 
 
 class OtherAgents:
-    """What `self.cluster` offers: other agents, variables, pools and shared data. Only `async`
-    actions can use it, because only they can wait for a reply."""
+    """What `self.cluster` offers: other agents, queues, variables, pools and shared data. Only
+    `async` actions can use it, because only they can wait for a reply."""
 
     def agent(
         self,
@@ -185,6 +186,16 @@ class OtherAgents:
         Errors: UsageError in a plain action, or if `timeout_s` is above an hour.
         """
         raise UsageError(f"only an async action can call {name}, or any other agent")
+
+    def queue(self, name: str) -> AsyncQueue:
+        """Return a handle to the queue `name`, with a client's `put`, `put_all`, `result` and
+        `view`. An action cannot take jobs.
+
+        Errors: UsageError in a plain action.
+        """
+        from muster.runtime._queue_handle import AgentQueue  # few agents need it
+
+        return AgentQueue(functools.partial(self.agent, name), name)
 
     def variable(self, name: str) -> AsyncVariableCalls:
         """Return a handle to the `muster.Variable` called `name`, with `ask`, `tell` and `best`.
@@ -213,6 +224,14 @@ class OtherAgents:
 
     def begin_again(self) -> None:
         """The action has failed, and is retried now."""
+
+    if not TYPE_CHECKING:  # type checkers go on to report a wrong name
+
+        def __getattr__(self, name: str) -> NoReturn:
+            raise AttributeError(
+                f"self.cluster has no {name!r}, only agent, queue, variable, shared and executor: "
+                "for the rest of the client, such as kv and lock, use muster.connect()"
+            )
 
 
 NO_OTHERS: Final = OtherAgents()

@@ -63,8 +63,8 @@ class Acting:
     def cluster(self) -> OtherAgents:
         """Access to other agents and to shared data, in `async` actions only.
 
-        It has `agent(name, key)` and `shared`, but no `kv`, `lock` or `queue`. Call a queue like
-        any agent: `await self.cluster.agent("mails").call("put", data="anna")`.
+        It has `agent(name, key)`, `queue(name)`, `variable(name)`, `executor(name)` and `shared`,
+        but no `kv` or `lock`. To add a job, use `await self.cluster.queue("mails").put("anna")`.
         """
         return self.current.cluster
 
