@@ -40,6 +40,7 @@ from muster.runtime.supervisor import AgentSpec
 from muster.runtime.timer import DeadlineTimer
 from muster_protocol.agents import link
 from muster_protocol.agents.link import CallAttempts
+from muster_protocol.agents.long_polls import is_long_poll
 from muster_protocol.agents.process_rights import ProcessRights
 from muster_protocol.agents.recent_calls import RecentCalls
 from muster_protocol.base import features
@@ -109,7 +110,8 @@ class AgentCaller(Agent):
         self.writer: StateWriter
         self._timer = DeadlineTimer(self._clock, self._expire)
         self.call_seconds = Histogram()
-        """How long calls took that this node was asked for, from the request to the reply."""
+        """How long calls took that this node was asked for, from the request to the reply. Long
+        polls do not count."""
         self.recent: dict[str, RecentCalls] = {}
         """The calls to the agents of each program on this host, whoever asked for them."""
 
@@ -139,7 +141,7 @@ class AgentCaller(Agent):
             if isinstance(ending, link.NotHere):
                 self.finder.note_unready(target)
             outcome = attempts.ended(ending)
-            if outcome is not None:
+            if outcome is not None and not is_long_poll(call):
                 self.call_seconds.observe(self._clock.now() - begun_at)
             reply(outcome or functools.partial(self._retry, attempts, deadline, begun_at))
 
@@ -211,7 +213,8 @@ class AgentCaller(Agent):
                         ending = await line.ask(attempts.begin(target.agent, target.node))
                     outcome = attempts.ended(ending)
                     if outcome is not None:
-                        self.call_seconds.observe(self._clock.now() - begun_at)
+                        if not is_long_poll(attempts.sent):
+                            self.call_seconds.observe(self._clock.now() - begun_at)
                         return outcome
                 elif target is not None and not self._awaits_dial(target.node):
                     attempts.missed(target.agent)

@@ -24,6 +24,7 @@ from muster.runtime.bus import Attachment
 from muster.runtime.lines import Line
 from muster_protocol.agents import chunks, link, streams
 from muster_protocol.agents.expiry import IDLE
+from muster_protocol.agents.long_polls import is_long_poll
 from muster_protocol.agents.process_rights import ProcessRights
 from muster_protocol.agents.recent_calls import RecentCalls
 from muster_protocol.agents.state import (
@@ -105,7 +106,8 @@ class ProcessServices(NamedTuple):
 
 class _MeasuredLine(Line):
     """Measures the calls to the agents of one process, from their arrival on this host until the
-    reply. A call that was deferred counts once, from its first attempt on."""
+    reply. A call that was deferred counts once, from its first attempt on. A long poll, such as a
+    consumer's wait for a job, counts only if it fails, and without its time."""
 
     def __init__(self, sender: FrameBatcher, clock: Clock, recent: dict[str, RecentCalls]) -> None:
         super().__init__(sender)
@@ -119,16 +121,22 @@ class _MeasuredLine(Line):
 
         def ended(ending: link.Ending) -> None:
             if _is_measured(call, ending):
-                program, _ = instance_of(call.agent)
-                now = self._clock.now()
-                calls = self._recent.get(program)
-                if calls is None:
-                    calls = RecentCalls()
-                    self._recent[program] = calls
-                calls.observe(now - begun_at, has_failed=link.has_failed(ending), now=now)
+                self._observe(call, begun_at, has_failed=link.has_failed(ending))
             done(ending)
 
         return super().begin(call, ended, deadline=deadline)
+
+    def _observe(self, call: link.AgentCall, begun_at: float, *, has_failed: bool) -> None:
+        is_wait = is_long_poll(call)
+        if is_wait and not has_failed:
+            return
+        program, _ = instance_of(call.agent)
+        now = self._clock.now()
+        calls = self._recent.get(program)
+        if calls is None:
+            calls = RecentCalls()
+            self._recent[program] = calls
+        calls.observe(0.0 if is_wait else now - begun_at, has_failed=has_failed, now=now)
 
 
 class AgentProcessLink:

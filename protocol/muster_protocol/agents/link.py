@@ -467,6 +467,11 @@ class CallAttempts:
         self._lost = 0
         self._sent_to = ""
 
+    @property
+    def sent(self) -> AgentCall:
+        """The call as the last attempt has sent it."""
+        return self._sent
+
     def begin(self, agent: str = "", node: str = "") -> AgentCall:
         """The call as the next attempt sends it. `agent`, `node`: the full name and the host, if
         they are known."""

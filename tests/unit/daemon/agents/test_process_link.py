@@ -11,6 +11,8 @@ import pytest
 import trio
 import trio.testing
 
+import muster
+import muster.testing
 from muster.agents.process_link import AgentProcessLink, ProcessServices, _MeasuredLine
 from muster.agents.store_client import StoreClient
 from muster.base.world import TrioClock
@@ -57,6 +59,29 @@ async def test_calls_are_measured_until_their_answer_or_the_end_of_their_agent(
     assert figures is not None
     assert (figures.calls, figures.errors) == (3, 2)
     assert 0.047 < figures.median_s < 0.053
+
+
+class Chest(muster.Agent):
+    @muster.action
+    def take(self) -> None:
+        """It has the name of a queue's action."""
+
+
+async def test_the_waits_for_jobs_and_results_are_no_latency(autojump_clock: Any) -> None:
+    async with muster.testing.Cluster(Chest, mails=muster.Queue) as cluster:
+        mails = cluster.agent("mails")
+        job = await mails.call("put", data="anna", in_s=60.0)
+        for _ in range(3):
+            await mails.call("take", within_s=3.0)
+            await mails.call("result", id=job, within_s=3.0)
+        with pytest.raises(muster.Refused):
+            await mails.call("result", id="unknown")
+        await cluster.agent("chest").call("take")
+        now = cluster.clock.now()
+        figures = {name: calls.figures(now) for name, calls in cluster._caller.recent.items()}
+    assert (figures["mails"].calls, figures["mails"].errors, figures["chest"].calls) == (2, 1, 1)
+    assert figures["mails"].median_s < 0.1
+    assert cluster._caller.call_seconds.sum_s < 0.1
 
 
 async def test_a_deferred_call_counts_once_and_with_its_whole_wait(autojump_clock: Any) -> None:
