@@ -75,12 +75,16 @@ def test_a_blocking_test_overrides_before_and_inside_its_block(kind, key):
 
 @pytest.mark.parametrize("run", [simulate, lambda test: asyncio.run(test())], ids=["trio", "aio"])
 def test_an_async_test_overrides_inside_its_block(run):
+    async def check(call):
+        with override("fake"):
+            assert {await call(action) for action in ACTIONS} == {"fake"}
+        assert {await call(action) for action in ACTIONS} == {"real"}
+
     async def test():
-        async with Cluster(Talk) as cluster, AgentHarness(Talk()) as harness:
-            for call in (cluster.agent("talk").call, harness.call):
-                with override("fake"):
-                    assert {await call(action) for action in ACTIONS} == {"fake"}
-                assert {await call(action) for action in ACTIONS} == {"real"}
+        async with Cluster(Talk) as cluster:
+            await check(cluster.agent("talk").call)
+        async with AgentHarness(Talk()) as harness:
+            await check(harness.call)
 
     run(test)
 
