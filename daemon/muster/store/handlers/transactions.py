@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Final
+from weakref import WeakValueDictionary
 
 import trio
 from msgspec.structs import replace
@@ -162,6 +163,7 @@ class LockHandlers(Handlers[StoreAccess]):
         self._notices = RateLimitedNotices(node.clock, lambda notice: node.log("control", notice))
         self._waiters = LockWaiters(node, nursery)
         self._extensions = extensions or LeaseExtensions(node)
+        self._turns = WeakValueDictionary[str, trio.Semaphore]()
 
     # --- leases -------------------------------------------------------------------------------
 
@@ -200,10 +202,12 @@ class LockHandlers(Handlers[StoreAccess]):
 
         async def take() -> None:
             try:
-                sender.send_nowait(await self._take(params, wanted))
+                sender.send_nowait(await self._take(params, turn, wanted))
             except MusterError as error:
                 sender.send_nowait(error)
 
+        turn = self._turn_of(leases.claim_key(params.name, params.lease))
+        await turn.acquire()
         self._nursery.start_soon(take)
         try:
             outcome = await receiver.receive()
@@ -214,10 +218,20 @@ class LockHandlers(Handlers[StoreAccess]):
             raise outcome
         return outcome
 
-    async def _take(self, params: p.TakeParams, wanted: trio.CancelScope) -> p.LockResult:
+    def _turn_of(self, key: str) -> trio.Semaphore:
+        """Keeps the writes of one claim in order. A client that has cancelled its wait releases
+        the lock at once, and that release must not overtake the claim."""
+        return self._turns.setdefault(key, trio.Semaphore(1))
+
+    async def _take(
+        self, params: p.TakeParams, turn: trio.Semaphore, wanted: trio.CancelScope
+    ) -> p.LockResult:
         """Claim a lock and wait for it. The claim is withdrawn after `within_s`, or when `wanted`
         is cancelled, unless its lease had the lock before. Errors: Refused, OutcomeUnknown."""
-        key, claimed_at, token, others = await self._claim(params)
+        try:
+            key, claimed_at, token, others = await self._claim(params)
+        finally:
+            turn.release()
         revision = consistency_of(self._node).revision()
         if not token:
             with self._waiters.watching() as watch:
@@ -265,9 +279,11 @@ class LockHandlers(Handlers[StoreAccess]):
         return key, result.revision, token, others
 
     async def locks_give(self, params: p.GiveParams, _caller: Caller) -> DoneResult:
+        key = leases.claim_key(params.name, params.lease)
         records = self._records()
-        if (claim := await records.read(leases.claim_key(params.name, params.lease))) is not None:
-            await records.execute(leases.release(params.name, params.lease, claim.revision))
+        async with self._turn_of(key):
+            if (claim := await records.read(key)) is not None:
+                await records.execute(leases.release(params.name, params.lease, claim.revision))
         return DoneResult(message=f"{params.name} is free for the next one")
 
     async def locks_list(self, params: p.LocksParams, _caller: Caller) -> p.LocksResult:
