@@ -8,7 +8,8 @@ This class has the callers that wait: consumers for a job, others for a result. 
 only. When the queue moves, their calls are retried.
 
 A cancelled call of `take` gets no job. If one is retried, because its reply got
-lost with a host, it gets the same jobs again.
+lost with a host, it gets the same jobs again. A consumer that is cancelled while the reply is on
+its way gives those jobs back with `cancel_takes`.
 
 **Ids.** Consumers give the id of a job to other services, as an idempotency key. So no
 other queue may have the same id, nor this one again after it was deleted or rolled back. Each id
@@ -72,7 +73,7 @@ NEEDS_OWN_CALL: Final = f"a job of more than {JOB_BYTES_MAX} bytes needs a call 
 
 PUTS: Final = ("put", "put_each")
 
-POLLS: Final = frozenset({"take", "end", "keep", "result", "show", "put_each"})
+POLLS: Final = frozenset({"take", "cancel_takes", "end", "keep", "result", "show", "put_each"})
 """Clients call these actions by themselves, so they get no spans."""
 
 BATCHED_MAX: Final = 16
@@ -88,8 +89,8 @@ class QueueState(msgspec.Struct):
 
 
 class Waiter(msgspec.Struct, frozen=True):
-    """A call that waits for jobs, or with an `id` for the end of that job. `call`: as in
-    `ActionContext`."""
+    """A call that waits for jobs, or with an `id` for the end of that job. `call`: its tag, or
+    else as in `ActionContext`."""
 
     until: float
     kinds: tuple[str, ...] = ()
@@ -98,6 +99,7 @@ class Waiter(msgspec.Struct, frozen=True):
     call: str = ""
     id: str = ""
     prefetch: int = 0
+    is_cancelled: bool = False
 
     @property
     def group(self) -> Group:
@@ -280,18 +282,34 @@ class Queue(Agent):
         worker: str = "",
         ended: list[EndedJob] = [],  # noqa: B006 (copied)
         prefetch: int = 0,
+        tag: str = "",
     ) -> list[TakenJob]:
         """For the client: end the jobs in `ended`, and lease up to `count` others. If none is due,
         wait up to `within_s` seconds. `prefetch`: lease one job and up to so many more, as a
-        batch. `worker`: the name of the consumer."""
+        batch. `worker`: the name of the consumer. `tag`: a random id for `cancel_takes`."""
         if prefetch < 0 or (prefetch and count != 1):
             raise UsageError("prefetch must be 0 or more, and cannot be combined with count")
         self.end(ended)
         until = self._now + within_s
-        call = self.current.call_id
+        call = tag[:TEXT_MAX] or self.current.call_id
         wait = Waiter(until, tuple(kinds), count, worker, call, prefetch=prefetch)
         taken: list[TakenJob] = self._reply_later(wait)
         return taken
+
+    @action
+    def cancel_takes(self, tags: list[str]) -> None:
+        """For the client: nobody reads the replies of the calls of `take` with these tags. Their
+        jobs go back, and the tries do not count."""
+        cancelled = set(tags)
+        for request, wait in self._waiters.items():
+            if wait.call in cancelled:
+                self._waiters[request] = msgspec.structs.replace(wait, is_cancelled=True)
+        taken = [job for tag in tags for job in self._jobs.taken_by(tag)]
+        for job in taken[:ENDED_MAX]:
+            back = EndedJob(job.id, job.tries, token=job.token, is_back=True, is_unbegun=True)
+            self._jobs.end(back, self._now)
+        if len(taken) > ENDED_MAX:  # one save cannot hold them all
+            self.plan(0.0, Queue.cancel_takes, tags)
 
     @action
     def end(self, ended: list[EndedJob]) -> list[bool | str]:
@@ -460,7 +478,8 @@ class Queue(Agent):
             del self._groups[wait.group][request]
             if not self._groups[wait.group]:
                 del self._groups[wait.group]
-            if wait.id or self.surroundings is None or self.surroundings.is_awaited(request):
+            is_awaited = self.surroundings is None or self.surroundings.is_awaited(request)
+            if wait.id or (is_awaited and not wait.is_cancelled):
                 effects.append(self._answer(request, wait, at))
             else:
                 # The consumer has left, so it gets no job. Its call still needs a reply: an open

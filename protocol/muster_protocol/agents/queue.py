@@ -300,7 +300,7 @@ class JobQueue:
         self, kinds: Sequence[str], count: int, *, consumer: str, call: str, now: float
     ) -> list[TakenJob]:
         """Begin the next jobs. The same `call` gets the same jobs again, unless it is ""."""
-        taken = self._taken_by(call)
+        taken = self.taken_by(call)
         while self.has_capacity and not (taken and len(taken) >= count):
             has_large = taken and self._is_large(taken[-1].id)  # one is enough for a reply
             if has_large or (id_ := self._next(kinds, now)) is None:
@@ -320,7 +320,7 @@ class JobQueue:
     ) -> list[TakenJob]:
         """Begin the next job, and up to `prefetch` more. `idle`: other consumers that wait for
         such jobs. Each of them is left an equal portion, unless that is less work than its call."""
-        if taken := self._taken_by(call):
+        if taken := self.taken_by(call):
             return taken
         due = sum(bisect_left(sort_keys, (now, inf)) for sort_keys in self._waiting_of(kinds))
         wanted = 1 + min(prefetch, PREFETCH_MAX)
@@ -559,7 +559,7 @@ class JobQueue:
             job.context or msgspec.UNSET,
         )
 
-    def _taken_by(self, call: str) -> list[TakenJob]:
+    def taken_by(self, call: str) -> list[TakenJob]:
         """The running jobs that an earlier run of this call got."""
         return [self._taken(id_, self._job(id_)) for id_ in self._calls.get(call, ()) if call]
 

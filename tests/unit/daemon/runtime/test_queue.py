@@ -47,6 +47,37 @@ def test_a_consumer_waits_for_a_job_and_somebody_for_its_result() -> None:
     simulate(scenario)
 
 
+def test_a_cancelled_take_gives_its_job_back_without_using_up_a_try() -> None:
+    async def scenario() -> None:
+        async with AgentHarness(Mails()) as queue:
+            await queue.call("put", id="1")
+            await queue.call("put", id="2")
+            await queue.call("take", tag="other")
+            for tag in "abc":  # more often than the queue tries a job
+                [job] = await queue.call("take", tag=tag)
+                assert job["id"] == "2"
+                await queue.call("cancel_takes", tags=[tag, "unknown"])
+            counts = (await queue.call("show"))["counts"]
+            assert (counts["running"], counts["waiting"]) == (1, 1)
+
+    simulate(scenario)
+
+
+def test_a_cancelled_take_that_still_waits_gets_no_job() -> None:
+    async def scenario() -> None:
+        async def take() -> None:
+            assert await queue.call("take", within_s=20.0, tag="a") == []
+
+        async with AgentHarness(Mails()) as queue, trio.open_nursery() as nursery:
+            nursery.start_soon(take)
+            await queue.advance(1.0)
+            await queue.call("cancel_takes", tags=["a"])
+            await queue.call("put")
+            assert len(await queue.call("take")) == 1
+
+    simulate(scenario)
+
+
 def test_a_job_that_fails_is_tried_again_and_then_waits_for_a_person() -> None:
     async def scenario() -> None:
         async with AgentHarness(Mails()) as queue:
