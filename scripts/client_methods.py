@@ -131,6 +131,7 @@ RULES: Final = (
     (r"\b(__)?a(iter|next)(__)?\b", r"\1\2\3"),
     (r"\b__a(enter|exit)__\b", r"__\1__"),
     (r"\bStopAsyncIteration\b", "StopIteration"),
+    (r"\bAbstractAsyncContextManager\b", "AbstractContextManager"),
     (r"\bAsync([A-Z]\w*)", r"\1"),
     (r"\bmuster\.client\.typed\b", "muster.client.typed.blocking"),
 )

@@ -62,7 +62,7 @@ def test_a_batch_outlives_a_move_to_release_0_3_which_gives_none(before_roles: P
     with moved_to(before_roles, host) as calls:
         next(jobs).done()
         begun += [4, *(next(jobs).data for _ in range(6))]
-        assert [each for each in calls if each[1]] == [("take", "usage")]
+        assert [each for each in calls if each[1]] == [("take", "usage")] * 2  # tag, prefetch
         assert (queue.view().counts["running"], queue.view().counts["done"]) == (1, 10)
     begun += [next(jobs).data for _ in range(6)]
     assert begun == [*range(17)]

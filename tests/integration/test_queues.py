@@ -148,6 +148,6 @@ def test_the_daemon_vouches_for_a_consumer_until_it_is_stopped_or_dead(
         assert [row.tries for row in queue.view("waiting").jobs if row.kind == "batch"] == [0] * 50
         while time.monotonic() < computing_at + 5.0:  # longer than any lease from its own thread
             assert running() == {"computes", "batch"}
-        assert lists() == 4  # the forked child keeps that connection open
+        assert lists() == 3  # the forked child has not kept its parent's connection open
         consumers["stops"].kill()
-        wait_for(lambda: lists() == 3, IN_TIME_S, "the daemon has not closed the files")
+        wait_for(lambda: lists() == 2, IN_TIME_S, "the daemon has not closed the files")

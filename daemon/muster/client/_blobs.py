@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import collections
 import contextlib
-import functools
 import mmap
 import os
 import socket
@@ -71,20 +70,6 @@ def open_channel(target: Target) -> Channel:
     return channel
 
 
-@functools.cache
-def _closed_in_children() -> weakref.WeakSet[socket.socket]:
-    """Sockets that a forked child closes. Otherwise it would keep the blobs of a killed parent."""
-    sockets = weakref.WeakSet[socket.socket]()
-
-    def close_all() -> None:
-        for sock in sockets:
-            sock.close()
-
-    if hasattr(os, "register_at_fork"):
-        os.register_at_fork(after_in_child=close_all)
-    return sockets
-
-
 class _Connection:
     """Only the thread that has `in_use` may use the channel."""
 
@@ -94,7 +79,6 @@ class _Connection:
         self.holds: set[int] = set()
         self.released = collections.deque[int]()
         """Holds whose end the server does not know yet."""
-        _closed_in_children().add(channel.socket)
         weakref.finalize(self, channel.socket.close).atexit = False
 
     def send_releases(self) -> None:

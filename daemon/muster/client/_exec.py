@@ -16,9 +16,9 @@ from collections.abc import Callable
 from typing import Final
 
 from muster.client import calls
+from muster.client._threads import start_thread
 from muster.client.blocking_base import _Connection, _DeadlinePassed
 from muster.client.errors import Unknown, error_of
-from muster.client.portable import block_signals
 from muster.client.target import Target
 from muster_protocol.control.connection import Code, End, Failure, Item, to_bytes
 from muster_protocol.control.exec import ExecItem, ExecParams, ExecSendParams
@@ -59,13 +59,12 @@ class ExecSession:
         """Run `work` in the background. `wait` raises its error."""
 
         def run() -> None:
-            block_signals()
             try:
                 work()
             except (MusterError, OSError) as error:
                 self._inbox.put(error)
 
-        threading.Thread(target=run, name="muster", daemon=True).start()
+        start_thread(run)
 
     def send(self, message: e.ToCommand) -> bool:
         """Input waits while the window is full. False if the connection has ended, which `wait`

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import os
+from io import FileIO
 from typing import TYPE_CHECKING
 
+from muster.client._forks import not_inherited
 from muster.client._lease_clock import Holding, now
 from muster_protocol.store.leases import RESTART_S
 
@@ -27,7 +29,7 @@ class Extension:
         self._id = ""
         self._given_up: set[str] = set()
         self._until = 0.0
-        self._marker: int | None = None
+        self._marker: FileIO | None = None
 
     def update(self, granted: LeaseExtension | None, sent_at: float) -> None:
         """Take note of the reply to a request that was sent at `sent_at`."""
@@ -47,17 +49,17 @@ class Extension:
     def prolong(self, holding: Holding) -> None:
         """Count this moment as a renewal, if the daemon is still away."""
         moment = min(now(), self._until)
-        if self.is_in_use and (self._marker is None or os.fstat(self._marker).st_nlink):
+        if self.is_in_use and (self._marker is None or os.fstat(self._marker.fileno()).st_nlink):
             holding.renewed(moment)
 
     def close(self) -> None:
         """Stop relying on the extension."""
         self.is_in_use = False
         if self._marker is not None:
-            os.close(self._marker)
+            self._marker.close()
             self._marker = None
 
-    def _locked_marker(self, granted: LeaseExtension) -> int | None:
+    def _locked_marker(self, granted: LeaseExtension) -> FileIO | None:
         """None if this process cannot see the file, as behind a forwarded socket."""
         import fcntl  # a remote client may run on a system without it
         from pathlib import Path
@@ -67,5 +69,5 @@ class Extension:
             with contextlib.suppress(OSError), Path(path).open("rb") as file:
                 fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
                 if file.read() == granted.id.encode():
-                    return os.dup(file.fileno())
+                    return not_inherited(FileIO(os.dup(file.fileno())))
         return None

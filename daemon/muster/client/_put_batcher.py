@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from muster.client._threads import start_thread
 from muster.client.agents import CallRefused
 from muster.client.calls import not_begun
 from muster.client.typed.blocking.queue import PUT_BYTES_MAX, PUT_MAX
@@ -123,7 +124,7 @@ class _Batcher:
             return False
         try:
             if not self._has_sender:
-                threading.Thread(target=self._send_all, name="muster-puts", daemon=True).start()
+                start_thread(self._send_all)
                 self._has_sender = True
             self._waiting[put] = None
             if len(self._waiting) == self._expected:

@@ -7,14 +7,16 @@ also while it computes. Otherwise it could lose them in the middle of its work w
 from __future__ import annotations
 
 import contextlib
+import os
 import threading
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from muster.client._extension import Extension
 from muster.client._lease_clock import RENEW_TIMEOUT_S, Holding, now
+from muster.client._threads import halt_if_forked, start_system_thread, start_thread
+from muster.client.calls import TIDY_S
 from muster.client.errors import Forbidden, NotFound
-from muster.client.portable import block_signals
 from muster_protocol.errors import MusterError
 
 if TYPE_CHECKING:
@@ -37,6 +39,7 @@ class Renewal:
         self._on_lost = on_lost
         self._renew_at = self.holding.renew_at
         self._has_ended = threading.Event()
+        self._pid = os.getpid()
         self.is_lost = False
         """Whether the lease expired before `stop`."""
 
@@ -45,9 +48,25 @@ class Renewal:
         """Whether the lease lasts, by this host's clock."""
         return now() < self.holding.stop_at
 
+    @property
+    def is_inherited(self) -> bool:
+        """Whether this is a forked child, which neither renews nor ends its parent's lease."""
+        return self._pid != os.getpid()
+
     def start(self) -> None:
         """Begin the renewals of a lease that is open."""
-        threading.Thread(target=self._run, daemon=True).start()
+        if self._client._target.is_remote:  # under gevent, its tunnels are greenlets
+            start_thread(self._run)
+        else:
+            start_system_thread(self._run)
+
+    def discard(self) -> None:
+        """End a lease whose opening was interrupted. It holds nothing, so nobody waits for that."""
+        start_thread(self._end)
+
+    def _end(self) -> None:
+        with self._client, contextlib.closing(self.extension), contextlib.suppress(MusterError):
+            self._client.call("leases.end", lease=self.holding.lease, timeout_s=TIDY_S)
 
     def stop(self) -> None:
         """End the renewals. This does not wait for the thread, which may be in a request."""
@@ -55,9 +74,9 @@ class Renewal:
         self._has_ended.set()
 
     def _run(self) -> None:
-        block_signals()
         with self._client, contextlib.closing(self.extension):
             while self.is_held and not self._has_ended.wait(self._delay_s()):
+                halt_if_forked(self._pid)
                 self._renew()
                 if self.is_held:
                     self.extension.prolong(self.holding)

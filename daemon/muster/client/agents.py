@@ -161,9 +161,10 @@ class AsyncAgentOf(_OneAgent, AsyncCalls):
     def _stream(self, called: Called, timeout_s: float | None) -> AsyncGenerator[Any]:
         import anyio  # the blocking client does without it
 
+        from muster.client._releasing import release
+
         async def leave(step: Step) -> None:
-            with anyio.move_on_after(LEAVE_TIMEOUT_S, shield=True):
-                await self._sender(LEAVE_TIMEOUT_S)(step)
+            await release(lambda: self._sender(LEAVE_TIMEOUT_S)(step), LEAVE_TIMEOUT_S)
 
         call = StreamedCall(
             self._name, called, answer=answer, now=anyio.current_time, blobs=self._client._blobs

@@ -15,7 +15,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
-import socket
 import weakref
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Generator
 from contextlib import asynccontextmanager
@@ -28,8 +27,11 @@ import anyio.lowlevel
 from muster.client import calls
 from muster.client._backends.base import Backend
 from muster.client._blobs import Blobs
+from muster.client._forks import PerProcess
 from muster.client._lease_clock import lease_lost
+from muster.client._releasing import release
 from muster.client._renewal import Renewal
+from muster.client._streams import Connection, Items
 from muster.client.agents import MARGIN_S, AsyncAgentOf
 from muster.client.blocking import Client
 from muster.client.bursts import Age, Bursts
@@ -38,7 +40,7 @@ from muster.client.errors import (
     LeaseLost,  # noqa: F401 (released programs import it from here)
     RequestError,
     Unreachable,
-    error_of,
+    error_of,  # noqa: F401 (the same)
 )
 from muster.client.pool import Pool
 from muster.client.settings import target_of
@@ -50,18 +52,13 @@ from muster.client.typed.states import AsyncStates
 from muster.client.typed.store import AsyncKv
 from muster_protocol.agents.link import CALL_S
 from muster_protocol.control.connection import (
-    ClientSession,
-    End,
-    Failure,
-    FromServer,
-    Item,
     Reply,
     ServerHello,
     to_bytes,
 )
-from muster_protocol.control.methods import METHODS, ChangeParams, Params, Result
+from muster_protocol.control.methods import METHODS, ChangeParams, Params
 from muster_protocol.control.programs import AgentCallParams, CallResult
-from muster_protocol.errors import MusterError, UsageError
+from muster_protocol.errors import UsageError
 from muster_protocol.programs.agent_names import with_key
 
 if TYPE_CHECKING:
@@ -183,7 +180,7 @@ class AsyncClient(AsyncCluster):
         self._name = name
         self._clock = clock
         self._identity = Identity()
-        self._write_lock = anyio.Lock()
+        self._write_lock = PerProcess(anyio.Lock)
         self._idle_identities: list[Identity] = []
         """Sessions of `change` that are not in use."""
         self._lanes = Lanes()
@@ -195,9 +192,8 @@ class AsyncClient(AsyncCluster):
 
         Errors: Unreachable, TimedOut; RemoteError if its release is incompatible.
         """
-        connection = await self._connect_in_time()
-        connection.close()
-        return connection.server
+        with contextlib.closing(self._new_connection()) as connection:
+            return await connection.greet()
 
     def executor(self, name: str) -> PicklingExecutor:
         """Return a `concurrent.futures.Executor` whose functions run on the pool `name`, which
@@ -241,15 +237,16 @@ class AsyncClient(AsyncCluster):
         if not isinstance(params, ChangeParams):
             return await self._call(state, method, params, timeout_s)
         began = self._clock.now()
+        write_lock = self._write_lock.get()
         with self._clock.move_on_after(timeout_s) as waiting:
-            await self._write_lock.acquire()
+            await write_lock.acquire()
         if waiting.cancelled_caught:
             raise calls.no_answer(timeout_s)  # the change was never sent
         try:
             left_s = max(0.0, began + timeout_s - self._clock.now())
             return await self._call(state, method, self._identity.numbered(params), left_s)
         finally:
-            self._write_lock.release()
+            write_lock.release()
 
     async def _change(
         self, method: str, /, *, timeout_s: float | None = None, **fields: Any
@@ -324,13 +321,9 @@ class AsyncClient(AsyncCluster):
         Errors: those of `call`; Unreachable if the connection is lost.
         """
         params = calls.parameters(method, params, fields)
-        request = to_bytes(calls.build_request(method, params))
-        items = _Items(self, METHODS[method].result, request)
-        await items.begin()
-        try:
+        with contextlib.closing(self._new_items(method, params, is_endless=False)) as items:
+            await items.begin()
             yield items
-        finally:
-            items.close()
 
     def _items(
         self, method: str, params: Params | None = None, /, **fields: Any
@@ -339,9 +332,7 @@ class AsyncClient(AsyncCluster):
         item, and closes the connection when the program drops the iterator. If the items of a
         method never end, the end of the daemon raises Unreachable."""
         params = calls.parameters(method, params, fields)
-        request = to_bytes(calls.build_request(method, params))
-        is_endless = calls.is_endless(method, params)
-        return _Items(self, METHODS[method].result, request, is_endless=is_endless)
+        return self._new_items(method, params, is_endless=calls.is_endless(method, params))
 
     async def _pause(self, seconds: float) -> None:
         """Sleep, by the client's clock."""
@@ -350,16 +341,20 @@ class AsyncClient(AsyncCluster):
     async def _tidy(self, method: str, /, *, timeout_s: float = TIDY_S, **fields: Any) -> None:
         """Release a lock or a lease at the end of a block, even if the block is cancelled. If the
         daemon does not answer, the lease expires."""
-        with anyio.CancelScope(shield=True), contextlib.suppress(MusterError):
-            await self.call(method, timeout_s=timeout_s, **fields)
+        await release(lambda: self.call(method, timeout_s=timeout_s, **fields), timeout_s)
 
     @contextlib.contextmanager
     def _until_lost(self) -> Generator[Renewal]:
         """Cancel the block when the lease is lost. Errors: LeaseLost."""
         token = anyio.lowlevel.current_token()
-        with anyio.CancelScope() as scope:
+        with contextlib.ExitStack() as stack:
+            scope = stack.enter_context(anyio.CancelScope())
             renewal = Renewal(Client(self._target), on_lost=lambda: _run_soon(scope.cancel, token))
-            yield renewal
+            try:
+                yield renewal
+            finally:
+                if renewal.is_inherited:  # asyncio knows no task in a forked child
+                    stack.pop_all()
         if renewal.is_lost:
             raise lease_lost(renewal.holding)
 
@@ -397,114 +392,15 @@ class AsyncClient(AsyncCluster):
                 raise error
             await backend.waiter().wait(min(call.next_wait_s(), deadline - backend.now()))
 
-    async def _connect_in_time(self) -> _Connection:
-        """Connect within the client's timeout. Errors: as `_connect`; TimedOut."""
-        with self._clock.move_on_after(self._timeout_s):
-            return await self._connect()
-        raise calls.no_answer(self._timeout_s)
+    def _new_connection(self) -> Connection:
+        return Connection(self._target, self._name, self._clock, self._timeout_s, self._on_hello)
 
-    async def _connect(self) -> _Connection:
-        """Connect, and exchange hellos. Errors: Unreachable, Incompatible, RequestError."""
-        while (sock := self._target.dial(self._name)) is None:
-            await self._clock.sleep(calls.CROWDED_S)
-        connection = _Connection(sock)
-        try:
-            await connection.send(self._target.hello(self._name))
-            connection.server = self.server = self._target.greeted(await connection.receive())
-        except Lost:
-            connection.close()
-            raise self._target.turned_away() from None
-        except BaseException:
-            connection.close()
-            raise
-        return connection
+    def _new_items(self, method: str, params: Params, *, is_endless: bool) -> Items:
+        request = to_bytes(calls.build_request(method, params))
+        return Items(self._new_connection(), self.path, METHODS[method].result, request, is_endless)
 
 
 def _run_soon(call: Callable[[], None], token: anyio.lowlevel.EventLoopToken) -> None:
     """Run a function in the event loop, from another thread."""
     with contextlib.suppress(anyio.RunFinishedError):
         anyio.from_thread.run_sync(call, token=token)
-
-
-class _Items:
-    """The items of one request, on a connection of its own."""
-
-    def __init__(
-        self, client: AsyncClient, kind: type[Result], request: bytes, *, is_endless: bool = False
-    ) -> None:
-        self._is_endless = is_endless
-        self._client = client
-        self._kind = kind
-        self._request = request
-        self._connection: _Connection | None = None
-
-    def __aiter__(self) -> _Items:
-        return self
-
-    async def begin(self) -> _Connection:
-        """Errors: as `AsyncClient.greet`."""
-        self._connection = await self._client._connect_in_time()
-        await self._connection.send(self._request)
-        return self._connection
-
-    def close(self) -> None:
-        if self._connection is not None:
-            self._connection.close()
-
-    async def __anext__(self) -> Any:
-        connection = self._connection or await self.begin()
-        try:
-            while not isinstance(message := await connection.receive(), End):
-                if isinstance(message, Failure):
-                    raise error_of(message)
-                if isinstance(message, Item):
-                    return calls.typed(message.value, self._kind)
-        except Lost:
-            path = self._client.path
-            raise Unreachable(f"the daemon at {path} closed the connection") from None
-        connection.close()
-        if self._is_endless:
-            raise calls.stopped(self._client.path)
-        raise StopAsyncIteration
-
-
-class _Connection:
-    """The connection of a stream. `server` is set after the daemon's hello. `close` never waits,
-    so it can also run when a program drops an iterator."""
-
-    server: ServerHello
-
-    def __init__(self, sock: socket.socket) -> None:
-        self._socket = sock
-        self._session = ClientSession()
-        self._received: list[FromServer] = []
-
-    async def send(self, data: bytes) -> None:
-        left = memoryview(data)
-        while left:
-            await anyio.wait_writable(self._socket)
-            try:
-                left = left[self._socket.send(left) :]
-            except BlockingIOError:
-                continue
-            except OSError:
-                return  # the daemon may have sent its reason before it closed: it is read next
-
-    async def receive(self) -> FromServer:
-        while not self._received:
-            await anyio.wait_readable(self._socket)
-            try:
-                data = self._socket.recv(calls.RECEIVE_BYTES)
-            except BlockingIOError:
-                continue
-            except OSError:
-                raise Lost from None
-            if not data:
-                raise Lost
-            self._received.extend(calls.messages(self._session, data))
-        return self._received.pop(0)
-
-    def close(self) -> None:
-        self._socket.close()
-
-    __del__ = close

@@ -275,9 +275,15 @@ class BaseClient:
 
     def _tidy(self, method: str, /, *, timeout_s: float = TIDY_S, **fields: Any) -> None:
         """Release a lock or a lease at the end of a block. If the daemon does not answer, the lease
-        expires."""
-        with contextlib.suppress(MusterError):
+        expires. A signal handler or gevent's timeout may interrupt this, so it tries once more."""
+        try:
             self.call(method, timeout_s=timeout_s, **fields)
+        except MusterError:
+            pass
+        except BaseException:
+            with contextlib.suppress(MusterError):
+                self.call(method, timeout_s=TIDY_S, **fields)
+            raise
 
     def _pause(self, seconds: float) -> None:
         """Sleep."""

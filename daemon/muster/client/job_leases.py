@@ -7,22 +7,25 @@ ones. The daemon does that and the renewals, too, because the thread needs the G
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import itertools
 import os
+import queue as queues
 import socket
 import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterable, Sequence
-from queue import Empty, SimpleQueue
 from typing import Any, Final
 
 from muster.client import _lease_clock
+from muster.client._forks import PerProcess
 from muster.client._spans import NO_SPAN, calls_without_spans
+from muster.client._threads import halt_if_forked, start_thread
 from muster.client.agents import AgentOf
 from muster.client.blocking_base import BaseClient
-from muster.client.portable import block_signals
+from muster.client.portable import block_signals  # noqa: F401 (released programs import it here)
 from muster.client.settings import target_of
 from muster.client.target import Target
 from muster.client.vouching import Vouching
@@ -35,6 +38,9 @@ POLL_INTERVAL_S: Final = 0.5
 
 REPLY_TIMEOUT_S: Final = 5.0
 """The longest wait of the thread for a reply."""
+
+CANCEL_TIMEOUT_S: Final = 1.0
+"""The same after a cancelled request. It has rarely got a job, and the program may be ending."""
 
 LEFT: Final = "its consumer has left it before it was done, by an error or a break"
 
@@ -69,6 +75,12 @@ class Attempt:
         self.renew_at = self.next_renewal(requested_at)
         self.span = NO_SPAN
         """Its consumer sets it when the job begins."""
+        self._pid = os.getpid()
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether this is a forked child, which ends its parent's attempt only if it says so."""
+        return self._pid != os.getpid()
 
     @property
     def held(self) -> HeldJob:
@@ -112,7 +124,10 @@ class Leases:
 
     def __init__(self, client: BaseClient, vouching: Vouching, now: Callable[[], float]) -> None:
         self.attempts: dict[Attempt, None] = {}
-        self.left: SimpleQueue[Work] = SimpleQueue()
+        self.left: queues.SimpleQueue[Work] = queues.SimpleQueue()  # gevent replaces this class
+        self.cancelled = collections.deque[tuple[str, str]]()
+        """The queue and the tag of each request for jobs whose reply nobody has read."""
+        self._pid = os.getpid()
         self.vouching = vouching
         self._client = client
         self._now = now
@@ -167,7 +182,6 @@ class Leases:
 
     def run(self) -> None:
         """The thread."""
-        block_signals()
         with self._client:
             while self.turn(POLL_INTERVAL_S):
                 pass
@@ -188,8 +202,10 @@ class Leases:
         self._end_overdue()
         try:
             left = self.left.get(timeout=wait_s)
-        except Empty:
-            return True
+        except queues.Empty:
+            left = ()
+        halt_if_forked(self._pid)
+        self._cancel_takes()
         if isinstance(left, threading.Event):
             left.set()
             return True
@@ -200,6 +216,15 @@ class Leases:
             with contextlib.suppress(MusterError):  # then the leases expire
                 self._call(batch[0].queue, "end", ended=[attempt.end for attempt in batch])
         return left is not None
+
+    def _cancel_takes(self) -> None:
+        tags: dict[str, list[str]] = {}
+        while self.cancelled:
+            queue, tag = self.cancelled.popleft()
+            tags.setdefault(queue, []).append(tag)
+        for queue, of_queue in tags.items():
+            with contextlib.suppress(MusterError):  # then the leases expire
+                self._call(queue, "cancel_takes", CANCEL_TIMEOUT_S, tags=of_queue)
 
     def _end_overdue(self) -> None:
         """End the finished and the prefetched jobs of each batch whose time is over."""
@@ -239,12 +264,14 @@ class Leases:
                 attempt.is_lost = not attempt.ended_by
                 self.remove([attempt])
 
-    def _call(self, queue: str, action: str, **params: Any) -> Any:
+    def _call(
+        self, queue: str, action: str, limit_s: float = REPLY_TIMEOUT_S, **params: Any
+    ) -> Any:
         """An unreachable queue must not use up the leases in other queues."""
         others_s = [
             attempt.job.lease_s / RENEWALS for attempt in [*self.attempts] if attempt.queue != queue
         ]
-        timeout_s = min([REPLY_TIMEOUT_S, *others_s])
+        timeout_s = min([limit_s, *others_s])
         with calls_without_spans():
             return AgentOf(self._client, queue).call(action, timeout_s=timeout_s, **params)
 
@@ -262,22 +289,30 @@ class LeaseRenewer:
         self._target = target_of(path, os.environ)
         self._by_pid: dict[int, Leases] = {}
         """A forked child has neither the jobs of its parent, nor its thread."""
-        self._starting = threading.Lock()
+        self._starting = PerProcess(lambda: threading.Lock())
 
     def keep(self, kept: Attempt, others: Sequence[Attempt] = ()) -> None:
         """Renew the lease of a job from now on. The `others` are prefetched."""
+        self._leases().add([kept, *others])
+
+    def cancel_take(self, queue: str, tag: str) -> None:
+        """Have the thread give back the jobs that an interrupted request may have taken."""
+        leases = self._leases()
+        leases.cancelled.append((queue, tag))
+        leases.left.put(())
+
+    def _leases(self) -> Leases:
         if (pid := os.getpid()) not in self._by_pid:
-            with self._starting:
+            with self._starting.get():
                 if pid not in self._by_pid:
                     for inherited in self._by_pid.values():
                         inherited.vouching.close()
                     self._by_pid = {pid: self._start()}
-        self._by_pid[pid].add([kept, *others])
+        return self._by_pid[pid]
 
     def _start(self) -> Leases:
         leases = Leases(BaseClient(self._target), Vouching(self._target), self.now)
-        thread = threading.Thread(target=leases.run, daemon=True)
-        thread.start()
+        thread = start_thread(leases.run)
         weakref.finalize(self, _end, thread, leases.left)
         if (util := sys.modules.get("multiprocessing.util")) is not None:
             # Its processes end without `atexit`.
@@ -321,14 +356,14 @@ def consumer_name() -> str:
     return f"{socket.gethostname()}: {_lease_clock.who()}"
 
 
-def _end(thread: threading.Thread, left: SimpleQueue[Work]) -> None:
+def _end(thread: threading.Thread, left: queues.SimpleQueue[Work]) -> None:
     """Runs when nobody uses the client any more, and at the end of the program."""
     left.put(None)
     if not threading.main_thread().is_alive():
         thread.join(REPLY_TIMEOUT_S)
 
 
-def _flush(thread: threading.Thread, left: SimpleQueue[Work]) -> None:
+def _flush(thread: threading.Thread, left: queues.SimpleQueue[Work]) -> None:
     """Wait until the thread has ended the batches that are abandoned so far."""
     left.put(flushed := threading.Event())
     deadline = _lease_clock.now() + REPLY_TIMEOUT_S

@@ -27,6 +27,31 @@ _UNANSWERED: Final = ("unknown-outcome", "timed-out", "not-quorate", "not-loaded
 """Inside an action, the daemon's errors arrive as these refusals."""
 
 
+class _EndsWithError(AsyncGenerator[Any]):
+    """A cancellation ends a generator, whose next call then looks like its normal end. For a stream
+    that would mean that all items have come and the changes are saved, so this raises an error."""
+
+    def __init__(self, items: AsyncGenerator[Any], broken: Callable[[str], MusterError]) -> None:
+        self._items = items
+        self._broken = broken
+        self._was_cancelled = False
+
+    async def asend(self, value: None) -> Any:
+        if self._was_cancelled:
+            raise self._broken("the wait for its next item was cancelled")
+        try:
+            return await self._items.asend(value)
+        except BaseException as error:
+            self._was_cancelled = not isinstance(error, Exception)
+            raise
+
+    async def athrow(self, *error: Any) -> Any:
+        return await self._items.athrow(*error)
+
+    async def aclose(self) -> None:
+        await self._items.aclose()
+
+
 class StreamedCall:
     """One call of an action that yields."""
 
@@ -58,6 +83,7 @@ class StreamedCall:
         self._answer = answer
         self._now = now
         self._has_failed = False
+        self._pid = os.getpid()
 
     def items(
         self, send: Callable[[Step], Outcome], leave: Callable[[Step], object]
@@ -80,10 +106,15 @@ class StreamedCall:
                 with contextlib.suppress(MusterError):
                     leave(step)
 
-    async def async_items(
+    def async_items(
         self, send: Callable[[Step], Awaitable[Outcome]], leave: Callable[[Step], Awaitable[object]]
     ) -> AsyncGenerator[Any]:
         """`leave` must work in a cancelled task."""
+        return _EndsWithError(self._async_items(send, leave), self._broken)
+
+    async def _async_items(
+        self, send: Callable[[Step], Awaitable[Outcome]], leave: Callable[[Step], Awaitable[object]]
+    ) -> AsyncGenerator[Any]:
         try:
             while not self._reader.is_saved:
                 step = self._pull()
@@ -103,7 +134,9 @@ class StreamedCall:
                     await leave(step)
 
     def _pull(self, *, leaves: bool = False) -> Step | None:
-        """None before the first batch, and after the end."""
+        """None before the first batch, and after the end. Only the opener's process leaves."""
+        if leaves and self._pid != os.getpid():
+            return None
         pull = self._reader.request(leaves=leaves)
         if pull is None or self._reader.is_saved or self._has_failed:
             return None

@@ -11,6 +11,7 @@ from typing import Final
 
 from muster.base.config.paths import users_socket
 from muster.client import calls
+from muster.client._forks import not_inherited
 from muster.client.errors import Forbidden, Incompatible, SocketForbidden, Unreachable
 from muster_protocol.base import features
 from muster_protocol.control.connection import UNAUTHENTICATED, FromServer, ServerHello
@@ -39,7 +40,12 @@ class Target:
         return calls.hello(name, token=self.token, peer=self._peer)
 
     def dial(self, name: str = "") -> socket.socket | None:  # noqa: ARG002 (`Remote` needs it)
-        """Connect. A user who may not open the control socket gets the one for all users."""
+        """Connect. None if too many clients are connecting. Errors: Unreachable."""
+        sock = self._dial()
+        return None if sock is None else not_inherited(sock)
+
+    def _dial(self) -> socket.socket | None:
+        """A user who may not open the control socket gets the one for all users."""
         try:
             return calls.dial(self.path)
         except SocketForbidden:

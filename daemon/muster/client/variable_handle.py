@@ -18,10 +18,12 @@ from typing import Any, Final
 
 import msgspec
 
+from muster.client._forks import PerProcess
+from muster.client._threads import start_thread
 from muster.client.agents import AgentOf
 from muster.client.blocking_base import BaseClient
 from muster.client.errors import Forbidden
-from muster.client.portable import block_signals
+from muster.client.portable import block_signals  # noqa: F401 (released programs import it here)
 from muster.client.target import Target
 from muster_protocol.errors import MusterError
 from muster_protocol.shared.values import VALUE, VARIABLES
@@ -46,7 +48,7 @@ class VariableHandle:
         self._refusal: Forbidden | None = None
         self._has_read = threading.Event()
         self._thread = threading.Thread()
-        self._starting = threading.Lock()
+        self._starting = PerProcess(lambda: threading.Lock())
 
     @property
     def value(self) -> Any:
@@ -61,11 +63,10 @@ class VariableHandle:
         """
         if self._refusal is not None:
             raise self._refusal.with_traceback(None)
-        with self._starting:
+        with self._starting.get():
             if not self._thread.is_alive():  # it is the first use, perhaps in a forked process
-                args = (weakref.ref(self), self._client, VARIABLES + self._name)
-                self._thread = threading.Thread(target=_follow, args=args, daemon=True)
-                self._thread.start()
+                key = VARIABLES + self._name
+                self._thread = start_thread(_follow, weakref.ref(self), self._client, key)
         if not self._values:
             self._has_read.wait()
         if not self._values:
@@ -86,7 +87,6 @@ class VariableHandle:
 
 
 def _follow(variable: weakref.ref[VariableHandle], client: BaseClient, key: str) -> None:
-    block_signals()
     is_needed = True
     with client:
         while is_needed:

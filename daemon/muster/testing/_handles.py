@@ -154,5 +154,8 @@ class Jobs:
 
     leave = ended
 
+    def cancel_take(self, _queue: str, _tag: str) -> None:
+        """Nothing: the job's lease expires, by the test's clock."""
+
     def finished_before(self, _attempt: Attempt) -> list[Attempt]:
         return []

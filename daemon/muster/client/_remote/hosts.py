@@ -22,16 +22,16 @@ import queue
 import socket
 import threading
 import time
-from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
+from muster.client._forks import not_inherited
 from muster.client._remote.addresses import CONNECT_TIMEOUT_S, Address, parse_addresses
 from muster.client._remote.links import Link, Transport
 from muster.client._remote.tunnel import relay
+from muster.client._threads import start_thread
 from muster.client.errors import TurnedAway, Unreachable
-from muster.client.portable import block_signals
 from muster.client.target import Target
 from muster_protocol.control.connection import Code, Failure, to_bytes
 
@@ -139,10 +139,10 @@ class Remote(Target):
         """A socket on which a daemon's hello will come. If no host answers, it ends instead."""
         if self._pid != os.getpid():
             self._begin()  # a forked child has none of the threads
-        theirs, ours = socket.socketpair()
+        theirs, ours = map(not_inherited, socket.socketpair())
         theirs.setblocking(False)
         try:
-            _start(self._serve, ours, super().hello(name))
+            start_thread(self._serve, ours, super().hello(name))
         except RuntimeError as error:  # as at the end of the interpreter
             theirs.close()
             ours.close()
@@ -186,7 +186,7 @@ class Remote(Target):
         while len(ended) < len(hosts) and not (ended and ended[-1].is_final):
             if started < len(hosts):
                 host = hosts[started]
-                _start(self._attempt, host, hello, outcomes)
+                start_thread(self._attempt, host, hello, outcomes)
                 started += 1
                 until = max(time.monotonic() + HEAD_START_S, host.good_until)
             elif any(each.link for each in ended):
@@ -203,7 +203,7 @@ class Remote(Target):
         for loser in ended[1:]:
             outcomes.put(loser)
         if started > 1:
-            _start(_close_links, outcomes, started - 1)
+            start_thread(_close_links, outcomes, started - 1)
         return ended
 
     def _attempt(self, host: _Host, hello: bytes, outcomes: queue.SimpleQueue[_Attempt]) -> None:
@@ -227,7 +227,7 @@ class Remote(Target):
             self._prefer(host)
             host.clients.add(client)
             if self.has_failover and not host.is_watched:
-                _start(self._watch, host, hello)
+                start_thread(self._watch, host, hello)
                 host.is_watched = True
 
     def _prefer(self, host: _Host) -> None:
@@ -240,7 +240,7 @@ class Remote(Target):
     def _watch(self, host: _Host, hello: bytes) -> None:
         """The thread that cuts a host's connections if another host is better."""
         has_ended = threading.Event()
-        _start(_probe, host, hello, has_ended)
+        start_thread(_probe, host, hello, has_ended)
         while True:
             time.sleep(WATCH_INTERVAL_S)
             with self._lock:
@@ -295,11 +295,3 @@ def _cut(client: socket.socket) -> None:
     """Let the client see the end of its connection, even if a forked child has this socket, too."""
     with contextlib.suppress(OSError):
         client.shutdown(socket.SHUT_RDWR)
-
-
-def _start(function: Callable[..., None], *arguments: Any) -> None:
-    def run() -> None:
-        block_signals()
-        function(*arguments)
-
-    threading.Thread(target=run, name="muster", daemon=True).start()

@@ -6,6 +6,7 @@ import socket
 from typing import Final, Protocol
 
 from muster.client import calls
+from muster.client._forks import not_inherited
 from muster.client._remote.addresses import CONNECT_TIMEOUT_S
 from muster.client.errors import Incompatible
 from muster_protocol.control.bases import NoParams
@@ -36,7 +37,7 @@ class Link:
         """Errors: OSError, with a reason for the user."""
         self._transport = transport
         self._session = ClientSession()
-        self.socket = transport.connect()
+        self.socket = not_inherited(transport.connect())
         self.socket.settimeout(CONNECT_TIMEOUT_S)
         try:
             self.greeting = self._exchange(hello)

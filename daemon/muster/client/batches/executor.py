@@ -18,12 +18,13 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import BrokenExecutor, CancelledError
-from typing import Any, Final
+from typing import Any, Final, Self
 
 import msgspec
 
 from muster.client._blob_channel import BlobsUnavailable, NoSpace
 from muster.client._decoding import analysed
+from muster.client._threads import halt_if_forked
 from muster.client.batches.backlog import Backlog, Call, chunk_of
 from muster.client.batches.futures import PicklingExecutor, resolve
 from muster.client.batches.link import Link, is_passing
@@ -47,7 +48,7 @@ from muster_protocol.agents.link import CALL_S
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.blobs.layout import Buffer
 from muster_protocol.blobs.messages import BlobRef
-from muster_protocol.errors import MusterError, UsageError
+from muster_protocol.errors import MusterError
 from muster_protocol.programs.pools import queue_name
 
 POLL_TIMEOUT_S: Final = 2.0
@@ -84,6 +85,8 @@ class PoolExecutor(PicklingExecutor):
         self._checked_at = 0.0
         self._id = executor_id(os.environ.get(CALLER_VARIABLE, ""), os.urandom(8).hex())
         self._pid = os.getpid()
+        self._in_children: dict[int, Self] = {}
+        """A forked child has an executor of its own, and never touches its parent's calls."""
         self._served_at = time.monotonic()
         """When the pool last had a process."""
         self._has_blobs = False
@@ -108,6 +111,9 @@ class PoolExecutor(PicklingExecutor):
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         """Accept no more calls. The pool runs on."""
+        if (own := self._own()) is not self:
+            own.shutdown(wait, cancel_futures=cancel_futures)
+            return
         with self._changed:
             self._is_shut_down = True
             flows = [*self._flows]
@@ -131,6 +137,9 @@ class PoolExecutor(PicklingExecutor):
             raise
 
     def cancel_all(self) -> None:
+        if (own := self._own()) is not self:
+            own.cancel_all()
+            return
         with self._changed:
             for flow in [*self._flows]:
                 flow.finish(cancel=True)
@@ -141,13 +150,14 @@ class PoolExecutor(PicklingExecutor):
         resolve((call, CancelledError()) for call in calls if call.begin())
 
     def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
+        own = self._own()
         if isinstance(error, KeyboardInterrupt):  # it would reach local processes, too
-            self._break(error)
+            own._break(error)
         if error is not None:  # or the rest of a long `map` would fill the memory
-            with self._changed:
-                for flow in self._flows:
+            with own._changed:
+                for flow in own._flows:
                     flow.finish(cancel=True)
-        self.shutdown()
+        own.shutdown()
 
     @property
     def _max_workers(self) -> int:
@@ -161,8 +171,20 @@ class PoolExecutor(PicklingExecutor):
     def _known_processes(self) -> int:
         return self._backlog.processes
 
+    def _own(self) -> Self:
+        if (pid := os.getpid()) == self._pid:
+            return self
+        if pid not in self._in_children:
+            own = self._in_children.setdefault(pid, self._copy())
+            own._is_shut_down = self._is_shut_down
+        return self._in_children[pid]
+
     def _sibling(self) -> PoolExecutor:
-        self.connect()
+        own = self._own()
+        own.connect()
+        return own._copy()
+
+    def _copy(self) -> Self:
         other = type(self)(self._link, self._name, self._main)
         other._code, other._project = self._code, self._project  # so it need not connect
         other._receive(Collected(processes=self._backlog.processes, has_blobs=self._has_blobs))
@@ -185,8 +207,6 @@ class PoolExecutor(PicklingExecutor):
             raise NotFound(f"there is no pool {self._name}", hint) from None
 
     def _check_open(self) -> None:
-        if self._pid != os.getpid():
-            raise UsageError("a forked process needs an executor of its own")
         if self._why_broken:
             raise BrokenExecutor(self._why_broken)
         super()._check_open()
@@ -228,6 +248,7 @@ class PoolExecutor(PicklingExecutor):
                 work()
             except BaseException as error:  # noqa: BLE001 (each open future gets it)
                 self._break(error)
+            halt_if_forked(self._pid)
             with self._changed:
                 if not self._is_busy:
                     del self._threads[work]
@@ -387,12 +408,16 @@ class PoolExecutor(PicklingExecutor):
         while True:
             if _exits_by_interrupt():
                 self._break(KeyboardInterrupt())
+            halt_if_forked(self._pid)
             try:
-                return self._link.call(self._queue, action, REQUEST_TIMEOUT_S, **params)
+                reply = self._link.call(self._queue, action, REQUEST_TIMEOUT_S, **params)
             except MusterError as error:
                 if not is_passing(error) or self._why_broken:
                     raise
                 self._warn_if_stalled(str(error))
+            else:
+                halt_if_forked(self._pid)
+                return reply
             time.sleep(RETRY_INTERVAL_S)  # a daemon that is down refuses at once
 
     def _warn_if_stalled(self, reason: str) -> None:

@@ -9,7 +9,7 @@ import threading
 import weakref
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Executor, Future
-from typing import Any, ParamSpec, TypeVar, cast
+from typing import Any, ParamSpec, Self, TypeVar, cast
 
 from msgspec.structs import replace
 
@@ -46,8 +46,9 @@ class PicklingExecutor(Executor, abc.ABC):
         Errors: RuntimeError after `shutdown`, or in an `atexit` handler;
         BrokenExecutor if the pool is gone.
         """
-        self._check_open()
-        return self._submit(fn, args, kwargs, _spans.current())
+        own = self._own()
+        own._check_open()
+        return own._submit(fn, args, kwargs, _spans.current())
 
     def put(self, value: T) -> T:
         """Pickle `value` once, and return a handle that stands for it anywhere in the arguments or
@@ -58,9 +59,10 @@ class PicklingExecutor(Executor, abc.ABC):
 
         Errors: UsageError above 2 GiB; whatever pickling raises; those of `submit`.
         """
-        self._check_open()
-        sections, _ = pickled_input(value, "the value", self._generators)
-        return cast("T", SharedValue(self._parts.input_of(sections, PICKLE_BYTES_MAX)))
+        own = self._own()
+        own._check_open()
+        sections, _ = pickled_input(value, "the value", own._generators)
+        return cast("T", SharedValue(own._parts.input_of(sections, PICKLE_BYTES_MAX)))
 
     @abc.abstractmethod
     def cancel_all(self) -> None:
@@ -78,6 +80,8 @@ class PicklingExecutor(Executor, abc.ABC):
         """Apply a function to each input, and yield the results in order. Chunks adapt to the
         function, and `chunksize` is only their limit. Large inputs are read as calls end, and calls
         wait while many large results are unread."""
+        if (own := self._own()) is not self:
+            return own.map(fn, *iterables, timeout=timeout, chunksize=chunksize, **options)
         if chunksize < 1:
             raise ValueError("chunksize must be at least 1")
         function = self._prepared(fn, min(chunksize, CHUNK_CALLS_MAX), is_shared=True)
@@ -96,6 +100,10 @@ class PicklingExecutor(Executor, abc.ABC):
     def _max_workers(self) -> int:
         """The processes of the pool. Dask reads this name."""
         return self._known_processes()
+
+    def _own(self) -> Self:
+        """The executor that serves this process."""
+        return self
 
     def _known_processes(self) -> int:
         return 1

@@ -7,6 +7,7 @@ the queue, so that the pool's hosts keep their copies, too.
 from __future__ import annotations
 
 import contextlib
+import os
 import threading
 import time
 from collections.abc import Callable, Collection
@@ -15,6 +16,7 @@ from weakref import WeakKeyDictionary
 
 from muster.client._blob_channel import BlobMissing, ChannelBroken, NoSpace
 from muster.client._blobs import Hold
+from muster.client._threads import start_thread
 from muster.client.batches.link import Link, is_passing
 from muster.client.batches.parts import Part
 from muster_protocol.agents.batches import BLOB_LEASE_S, check_owner
@@ -116,7 +118,7 @@ class Transfers:
     def _wake(self) -> None:
         self._changed.notify()
         if not self._is_renewing:
-            threading.Thread(target=self._renew, name="muster-blobs", daemon=True).start()
+            start_thread(self._renew)
             self._is_renewing = True
 
     def _ids(self) -> list[str]:
@@ -126,7 +128,8 @@ class Transfers:
         """This also shows the queue that the executor lives, however long a download takes."""
         sent = list[str]()
         sent_at = time.monotonic()
-        while True:
+        pid = os.getpid()
+        while os.getpid() == pid:
             with self._changed:
                 if self._ids() == sent:
                     self._changed.wait(POLL_INTERVAL_S)

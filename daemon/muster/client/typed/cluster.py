@@ -14,6 +14,7 @@ from muster.client.typed.requests import AsyncRequests
 from muster_protocol.control import methods as m
 from muster_protocol.control.signals import SignalItem
 from muster_protocol.control.store import LockRow, LocksResult, VoteParams, VoteResult
+from muster_protocol.errors import MusterError
 
 if TYPE_CHECKING:
     from muster.client._renewal import Renewal
@@ -66,7 +67,7 @@ class AsyncCluster:
 
         Waiters are served in order. The lock is not reentrant: a nested block waits for itself. If
         this process dies, the next holder gets the lock after 10 s. A planned restart of the daemon
-        does not end the lock.
+        does not end the lock. Nor does a forked child that leaves the block.
 
         If this host loses the cluster, an asynchronous block is cancelled before others get the
         lock. Blocking code cannot be interrupted, and learns of it only at the end of the block. So
@@ -98,14 +99,20 @@ class AsyncCluster:
         blocking one gets the error at its end.
         """
         with self._until_lost() as renewal:
-            await self._open_lease(renewal)
-            renewal.start()
             try:
+                await self._open_lease(renewal)
+            except BaseException as error:
+                if not isinstance(error, MusterError | GeneratorExit):
+                    renewal.discard()
+                raise
+            try:
+                renewal.start()
                 yield AsyncLease(self, renewal)
             finally:
-                renewal.stop()
-                if not renewal.is_lost:
-                    await self._tidy("leases.end", lease=renewal.holding.lease)
+                if not renewal.is_inherited:
+                    renewal.stop()
+                    if not renewal.is_lost:
+                        await self._tidy("leases.end", lease=renewal.holding.lease)
 
     async def _open_lease(self, renewal: Renewal) -> None:
         """Open a lease that has time left. Errors: LeaseLost; those of any request."""

@@ -4,6 +4,7 @@ time."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar, overload
 
@@ -19,6 +20,7 @@ from muster_protocol.control.shared import (
     SharedListResult,
     SharedWrittenResult,
 )
+from muster_protocol.errors import MusterError
 
 if TYPE_CHECKING:
     from muster.client.typed.transport import AsyncTransport
@@ -291,15 +293,17 @@ class AsyncSharedWatch(Generic[Value]):
         self._items: AsyncIterator[SharedItem] | None = None
         self._parts: dict[str, str] = {}
         self._yielded: dict[str, str] | None = None
-        self._yielded_at = 0.0
+        self._slow_at = math.inf
+        """Infinite unless the program works on a value: a cancelled wait is no such work."""
 
     def __aiter__(self) -> AsyncSharedWatch[Value]:
         return self
 
     async def __anext__(self) -> Value:
         handle = self._handle
-        if self._follow and now() > self._yielded_at + SLOW_S:
+        if self._follow and now() > self._slow_at:
             self._items = None
+        self._slow_at = math.inf
         while True:
             try:
                 if self._items is None:
@@ -308,15 +312,20 @@ class AsyncSharedWatch(Generic[Value]):
                         "shared.read", key=handle.key, type=handle.type, follow=self._follow
                     )
                 item = await anext(self._items)
-            except TRANSIENT:
-                if self._yielded is None:
+            except StopAsyncIteration:
+                if not self._follow:
                     raise
+                self._items = None  # an interrupt has ended the blocking client's generator
+                continue
+            except MusterError as error:
                 self._items = None
+                if self._yielded is None or not isinstance(error, TRANSIENT):
+                    raise
                 await handle._client._pause(RETRY_INTERVAL_S)
                 continue
             self.type = item.type
             change(self._parts, item)
             if not item.more and self._parts != self._yielded:
                 self._yielded = dict(self._parts)
-                self._yielded_at = now()
+                self._slow_at = now() + SLOW_S
                 return handle._decode(self._yielded)

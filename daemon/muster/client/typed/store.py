@@ -18,7 +18,7 @@ from muster_protocol.control.store import (
     KvTransactedResult,
     KvWatchItem,
 )
-from muster_protocol.errors import UsageError
+from muster_protocol.errors import MusterError, UsageError
 from muster_protocol.limits import LIST_KEYS_MAX
 from muster_protocol.store.commands import Condition, Delete, Put
 
@@ -203,10 +203,13 @@ class AsyncWatch:
                         "kv.watch", prefix=self._prefix, after=self._after
                     )
                 item = await anext(self._items)
-            except TRANSIENT:
-                if not self._has_begun:
-                    raise
+            except StopAsyncIteration:  # an interrupt has ended the blocking client's generator
                 self._items = None
+                continue
+            except MusterError as error:
+                self._items = None
+                if not (self._has_begun and isinstance(error, TRANSIENT)):
+                    raise
                 await self._client._pause(RETRY_INTERVAL_S)
                 continue
             self._client._seen.heard(item.revision)

@@ -3,16 +3,16 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Generator
-from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from contextlib import AbstractContextManager, contextmanager
+from typing import TYPE_CHECKING, Protocol
 
 import msgspec
 
 from muster.client._lease_clock import Holding, now, who
 from muster.client.errors import LeaseLost, NotFound, TimedOut
 from muster.client.typed.blocking.store import RETRY_INTERVAL_S, TRANSIENT
+from muster.client.typed.blocking.transport import Transport
 from muster_protocol.control.store import KvTransactedResult, LockResult
 from muster_protocol.store.commands import Condition
 from muster_protocol.store.leases import (
@@ -25,7 +25,6 @@ from muster_protocol.store.leases import (
 
 if TYPE_CHECKING:
     from muster.client._renewal import Renewal
-    from muster.client.typed.blocking.transport import Transport
 
 POLL_INTERVAL_S = 0.05
 """How often a task checks whether another one has released a lock."""
@@ -57,11 +56,19 @@ class Lock(msgspec.Struct, frozen=True):
     holding: Holding
 
 
+class LeaseClient(Transport, Protocol):
+    """What a lease needs from its client."""
+
+    def lock(
+        self, name: str, *, places: int, value: str, timeout_s: float | None
+    ) -> AbstractContextManager[Lock]: ...
+
+
 class Lease:
     """A lease, as `cluster.lease()` yields it. Its keys and locks last until the block ends, or
     until this process can no longer renew it."""
 
-    def __init__(self, client: Transport, renewal: Renewal) -> None:
+    def __init__(self, client: LeaseClient, renewal: Renewal) -> None:
         self._client = client
         self._renewal = renewal
         self.id = renewal.holding.lease
@@ -93,10 +100,15 @@ class Lease:
         of `cluster.lock`.
 
         Tasks or threads that share the lease hold a lock one at a time, even if it has more
-        `places`.
+        `places`. A forked child takes the lock under a lease of its own.
 
         Errors: TimedOut if the lock was not free in time; LeaseLost if the lease has ended.
         """
+        if self._renewal.is_inherited:  # the cluster could not tell it from its parent
+            own = self._client.lock(name, places=places, value=value, timeout_s=timeout_s)
+            with own as lock:
+                yield lock
+            return
         until = deadline(timeout_s)
         claim = object()
         self._claims[claim] = name
@@ -108,7 +120,7 @@ class Lease:
             try:
                 yield self._acquire(name, places, value, until)
             finally:
-                if self._renewal.is_held:
+                if self._renewal.is_held and not self._renewal.is_inherited:
                     # If nobody answers for so long, the lease expires, and the lock with it.
                     is_extended = self._renewal.extension.is_in_use
                     limit_s = EXTENDED_EXPIRY_S if is_extended else EXPIRY_TIMEOUT_S
@@ -147,6 +159,8 @@ class Lease:
                 if not self._renewal.is_held:  # nobody renews it, so the lock would soon pass on
                     raise LeaseLost
                 if taken.other_places:
+                    import logging  # commands start faster without it
+
                     warning = places_warning(name, places, taken.other_places)
                     logging.getLogger("muster").warning("%s", warning)
                 held = Condition(claim_key(name, self.id), "created", "=", taken.token)

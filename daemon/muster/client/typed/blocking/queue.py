@@ -88,6 +88,8 @@ class Queue:
         self._agent = client.agent(name)
         self._has_answered = False
         self._has_warned = False
+        self._takes_tags = True
+        """False once the queue has refused a tag, as one of an earlier release does."""
         self._is_async = inspect.iscoroutinefunction(client._pause)
 
     def put(
@@ -329,6 +331,8 @@ class Job:
     def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
         attempt = self._attempt
         renewer = self._queue._client._renewer
+        if attempt.is_inherited:
+            return
         if self._span.context:
             self._in_span.close()
             self._span.end(error or ("failed" if attempt.failure else None))
@@ -359,7 +363,7 @@ class Job:
                 result = returned
                 if inspect.isawaitable(returned):
                     result = returned
-                if result is not None:
+                if result is not None and not self._attempt.is_inherited:
                     self.done(result)
         except Exception:  # noqa: BLE001 (the user's handler; one job must not stop the others)
             text = "the job %s of %s has raised an exception in try %d (call %s)"
@@ -483,8 +487,6 @@ class _Consumer:
         self._begun = 0
         """The number of jobs of the batch that have begun."""
         self._begun_at = 0.0
-        self._pid = 0
-        """The process that has taken the batch."""
         self._prefetch = 0
         self._prefetch_max = prefetch if self._renewer.can_prefetch else 0
 
@@ -530,7 +532,6 @@ class _Consumer:
             batch = [Attempt(self.queue.name, job, requested_at) for job in taken]
             first, *others = batch
             self._begun = 1
-            self._pid = os.getpid()
             self._batch = batch
             self._renewer.keep(first, others)
             if self._renewer.now() < first.renew_at or self._confirm(first):
@@ -550,6 +551,9 @@ class _Consumer:
         begun; otherwise the batch is over."""
         if (attempt := self.attempt) is None:
             return False
+        if attempt.is_inherited:
+            self._batch = []
+            return False
         attempt.span.end()
         if not (attempt.ended_by or attempt.is_lost):
             attempt.end = attempt.ending(why=attempt.failure)
@@ -564,9 +568,6 @@ class _Consumer:
                 self._begun += 1
                 return True
         self._adapt(attempt)
-        if self._pid != os.getpid():
-            self._begun = 1
-            self._batch = [attempt]  # the others are the parent's
         return False
 
     def _adapt(self, last: Attempt) -> None:
@@ -580,7 +581,10 @@ class _Consumer:
 
     def _request_jobs(self, ended: list[EndedJob], prefetch: int) -> list[TakenJob] | None:
         """End these attempts, and take a batch. None if the request has to be repeated."""
-        more = {"prefetch": prefetch} if prefetch else {}
+        more: dict[str, object] = {"prefetch": prefetch} if prefetch else {}
+        tag = os.urandom(16).hex() if self.queue._takes_tags else ""
+        if tag:
+            more["tag"] = tag
         try:
             taken = self.queue._call_with_retries(
                 "take",
@@ -597,10 +601,18 @@ class _Consumer:
             self.queue._client._pause(TAKE_TIMEOUT_S)
             return None
         except UsageError:
-            if not prefetch:
+            if not more:
                 raise
-            self._prefetch = 0  # the queue has moved to a host of an earlier release
+            # The queue runs on a host of an earlier release.
+            if tag:
+                self.queue._takes_tags = False
+            else:
+                self._prefetch = 0
             return None
+        except BaseException as error:
+            if tag and not isinstance(error, MusterError | GeneratorExit):
+                self._renewer.cancel_take(self.queue.name, tag)  # its reply may be on its way
+            raise
         return msgspec.convert(taken, analysed(list[TakenJob]))
 
     def _confirm(self, attempt: Attempt) -> bool:
@@ -629,7 +641,7 @@ class _Consumer:
 
     def leave(self) -> None:
         """Let the thread end the batch."""
-        if (attempt := self.attempt) is not None:
+        if (attempt := self.attempt) is not None and not attempt.is_inherited:
             attempt.span.end(None if attempt.ended_by else "failed")
             self._renewer.leave(self._batch[0], self._batch[1:])
         self._batch = []
