@@ -24,7 +24,8 @@ SUBJECTS: Final = {
     "base": """addresses firewalls flight_records hostile* mesh no_pickle notify wall_clock
         wireguard""",
     "blobs": "artifacts blob* durable_blobs",
-    "client": "bursts call_outcomes executor inner_loop library_page locks queues remote",
+    "client": """bursts call_outcomes cancellation executor forks inner_loop library_page locks
+        queues remote web_servers""",
     "compose": "compose",
     "control": "handlers operations runbooks seeing",
     "deps": "deps*",
