@@ -9,6 +9,7 @@ decorator, a metaclass, or a class that a call makes.
 from __future__ import annotations
 
 import ast
+import builtins
 import sys
 from collections.abc import Collection, Iterator
 from typing import Final
@@ -38,10 +39,14 @@ def may_have_agent(tree: ast.Module, own_modules: Collection[str] = ()) -> bool:
         return True
     unknown = {name for name, package in imports if package not in WITHOUT_AGENTS}
     unknown.update(filter(None, map(_bound_name, nodes)))
+    classes = [node for node in nodes if isinstance(node, ast.ClassDef)]
     # A class of this file is known, because its own origins are checked, too.
-    origins = (each for node in nodes if isinstance(node, ast.ClassDef) for each in _origins(node))
+    named = {*dir(builtins), *(name for name, _ in imports), *(each.name for each in classes)}
+    origins = (origin for each in classes for origin in _origins(each))
     return any(
-        not isinstance(origin, ast.Name) or origin.id in unknown or "*" in unknown
+        not isinstance(origin, ast.Name)
+        or not unknown.isdisjoint({origin.id, "*"})
+        or named.isdisjoint({origin.id, "*"})
         for origin in origins
     )
 
