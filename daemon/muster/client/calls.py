@@ -32,6 +32,7 @@ import stat
 from typing import Any, Final
 
 import msgspec
+from msgspec import NODEFAULT
 
 from muster.client._decoding import analysed
 from muster.client.errors import (
@@ -584,7 +585,9 @@ def not_begun(agent: str, timeout_s: float) -> TimedOut:
 
 @functools.cache
 def _defaults(kind: type[Params]) -> dict[str, Any]:
-    """Field -> default, for fields with one. msgspec keeps the defaults right-aligned."""
-    values = kind.__struct_defaults__
-    names = kind.__struct_fields__[len(kind.__struct_fields__) - len(values) :]
-    return {n: v for n, v in zip(names, values, strict=True) if v is not msgspec.NODEFAULT}
+    """Field -> default, for fields with one."""
+    defaults = {
+        each.name: each.default if each.default_factory is NODEFAULT else each.default_factory()
+        for each in msgspec.structs.fields(kind)
+    }
+    return {name: value for name, value in defaults.items() if value is not NODEFAULT}
