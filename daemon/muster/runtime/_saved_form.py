@@ -6,6 +6,7 @@ their saved form, and one warning names the field.
 
 All other objects stay, because an agent may keep references to them, as in an index. Rejected:
 giving the agent the decoded state, which would silently drop its writes through such references.
+A change that a `__post_init__` makes while decoding is only reported: it may repeat at each save.
 
 A walk in Python would cost several times the encoding. So `_Shape` first compares whole levels with
 built-in iterators, and `_Merge` walks only the parts that differ.
@@ -13,12 +14,13 @@ built-in iterators, and `_Merge` walks only the parts that differ.
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 import functools
 import logging
 import math
 import operator
-from collections.abc import Callable, Container, Iterable, Mapping, Sized
+from collections.abc import Callable, Iterable, Mapping, Set, Sized
 from datetime import UTC, datetime, time
 from itertools import chain, compress, repeat
 from typing import Any, Final
@@ -43,7 +45,8 @@ def _field_names(kind: Any) -> tuple[str, ...]:
     if issubclass(kind, msgspec.Struct):
         return tuple(kind.__struct_fields__)
     if hasattr(kind, "__attrs_attrs__"):
-        return tuple(field.name for field in kind.__attrs_attrs__)
+        names = (field.name for field in kind.__attrs_attrs__)
+        return tuple(name for name in names if not name.startswith("_"))  # as the encoder does
     fields = dataclasses.fields(kind) if dataclasses.is_dataclass(kind) else ()
     return tuple(field.name for field in fields)
 
@@ -64,10 +67,56 @@ def _reader(kind: Any) -> Callable[[Any], Iterable[Any]] | None:
 @functools.cache
 def _is_frozen(kind: Any) -> bool:
     """Whether such a container is replaced, and never changed."""
-    if issubclass(kind, tuple | frozenset) or hasattr(kind, "__attrs_attrs__"):
+    if issubclass(kind, tuple | frozenset):
         return True
+    if hasattr(kind, "__attrs_attrs__"):
+        return kind.__hash__ not in (None, object.__hash__)
     options = getattr(kind, "__struct_config__", getattr(kind, "__dataclass_params__", None))
     return getattr(options, "frozen", False)
+
+
+def _has_hook(kind: Any) -> bool:
+    """Whether decoding such a record runs the program's code."""
+    return hasattr(kind, "__post_init__") or hasattr(kind, "__attrs_post_init__")
+
+
+def _are_saved_alike(old: Any, new: Any) -> bool:
+    try:
+        first, second = encode(old), encode(new)
+    except ENCODING_ERRORS:
+        return False
+    decode = msgspec.msgpack.decode
+    return first == second or bool(old == new or decode(first) == decode(second))
+
+
+def _with_changes(value: Any, changes: Mapping[int, Any], *, in_place: bool) -> Any:
+    """The container or record with these parts, by position. This runs none of its own code."""
+    kind: Any = type(value)
+    if isinstance(value, tuple):
+        return tuple.__new__(kind, (changes.get(*each) for each in enumerate(value)))
+    result = value if in_place else copy.copy(value)
+    names = _field_names(kind)
+    places = [*value] if isinstance(value, dict) else names
+    assign: Callable[..., None] = object.__setattr__ if names else operator.setitem
+    if isinstance(value, msgspec.Struct):
+        assign = msgspec.structs.force_setattr
+    for at, part in changes.items():
+        assign(result, places[at] if places else at, part)
+    return result
+
+
+def _kept_by(agent: Any, known: Set[int]) -> set[int]:
+    """The ids of the containers that the agent's other attributes refer to, as an index does."""
+    seen = {id(agent.state), *known}
+    pending = [*vars(agent).values()]
+    while pending:
+        part = pending.pop()
+        kind: Any = type(part)
+        if id(part) not in seen and (read := _reader(kind)) is not None:
+            seen.add(id(part))
+            if not _FLAT.issuperset(map(type, read(part))):
+                pending += read(part)
+    return seen
 
 
 class _Shape:
@@ -77,7 +126,7 @@ class _Shape:
     def __init__(self, value: Any) -> None:
         self.levels: list[list[type]] = []
         self.zones: list[Any] = []
-        """Those of its datetimes, if any is not UTC."""
+        """Those of its datetimes, if any is not UTC; and their `fold`, if any has one."""
         self._mutable: list[int] = []
         level = [value]
         while level:
@@ -112,6 +161,8 @@ class _Shape:
         if zones.count(None) + zones.count(UTC) < len(zones):
             self.zones += zones
             self.zones += map(operator.methodcaller("tzname"), times)
+        if any(folds := [*map(operator.attrgetter("fold"), times)]):
+            self.zones += folds
 
     def matches(self, other: _Shape) -> bool:
         return (self.levels, self.zones, self.repeats) == (other.levels, other.zones, other.repeats)
@@ -120,13 +171,13 @@ class _Shape:
 class _Merge:
     """Makes a value equal to its saved form, and keeps as many of its objects as possible."""
 
-    def __init__(self, *, own: Container[int] = (), may_skip: bool = False) -> None:
-        """`own`: the containers that were in the state before this event. Any other one may be a
-        constant of the program, so it is replaced, and not changed, if it would lose something.
+    def __init__(self, *, own: Callable[[], Set[int]] = set, may_skip: bool = False) -> None:
+        """`own()`: the ids of the agent's own containers. Any other one may be a constant of the
+        program, so it is copied, and not changed, if it would lose something.
         `may_skip`: all parts support `==`, and none stands in two places."""
         self.losses: list[tuple[str, str]] = []
         """Each field that has lost something, with a description."""
-        self._own = own
+        self._own = functools.cache(own)
         self._may_skip = may_skip
         self._saved_as: dict[int, Any] = {}
 
@@ -139,15 +190,15 @@ class _Merge:
             return new
         if kind in (datetime, time):
             return self._merged_time(old, new, field)
-        if _reader(kind) is None:  # a `__post_init__` may have changed it
-            return new if kind.__hash__ is not None and old != new else old
+        if _reader(kind) is None:
+            return old
         if not _is_frozen(kind) and self._saved_as.setdefault(id(old), new) is not new:
             self._lose(field, f"one {kind.__name__} in two places is saved as two copies")
             return new
         return self._merged_container(old, new, field)
 
     def _merged_time(self, old: Any, new: Any, field: str) -> Any:
-        if (old.tzinfo, old.tzname()) == (new.tzinfo, new.tzname()) and old == new:
+        if (old.tzinfo, old.tzname(), old.fold) == (new.tzinfo, new.tzname(), new.fold):
             return old
         has_rules = old.tzinfo is not None and old.tzinfo.utcoffset(None) is None
         if old.utcoffset() != new.utcoffset() or has_rules:
@@ -156,7 +207,6 @@ class _Merge:
 
     def _merged_container(self, old: Any, new: Any, field: str) -> Any:
         kind: Any = type(old)
-        losses = len(self.losses)
         names = _field_names(kind)
         if isinstance(old, Sized) and not names and len(old) != len(new):
             self._lose(field, f"{len(old)} items are saved as {len(new)}")
@@ -171,15 +221,16 @@ class _Merge:
             return old
         read = _reader(kind)
         assert read is not None, "it is a container"
-        changes = self._changes([*read(old)], [*read(new)], field, names)
-        may_change = len(self.losses) == losses or id(old) in self._own
-        if changes and (_is_frozen(kind) or not may_change):
-            return new
-        places = [*old] if isinstance(old, dict) else names
-        assign: Callable[..., None] = setattr if names else operator.setitem
-        for at, part in changes.items():
-            assign(old, places[at] if places else at, part)
-        return old
+        olds, news = [*read(old)], [*read(new)]
+        for at, name in enumerate(names if _has_hook(kind) else ()):
+            if not _are_saved_alike(olds[at], news[at]):
+                self._lose(f"{field}.{name}", "a `__post_init__` changes the value at each reload")
+                olds[at] = news[at] = None
+        losses = len(self.losses)
+        if not (changes := self._changes(olds, news, field, names)):
+            return old
+        is_own = not _is_frozen(kind) and (len(self.losses) == losses or id(old) in self._own())
+        return _with_changes(old, changes, in_place=is_own)
 
     def _changes(
         self, olds: list[Any], news: list[Any], field: str, names: tuple[str, ...] = ()
@@ -279,7 +330,7 @@ class SavedForm:
         reloaded = msgspec.msgpack.decode(saved, type=type(state))
         reloaded_shape = _Shape(reloaded)
         if not (shape.matches(reloaded_shape) and state == reloaded):
-            merge = _Merge(own=self._shape.ids, may_skip=not shape.repeats)
+            merge = _Merge(own=lambda: _kept_by(agent, self._shape.ids), may_skip=not shape.repeats)
             agent.state = merge.merged(state, reloaded, "state")
             _warn(type(state), merge.losses)
             shape = _Shape(agent.state)

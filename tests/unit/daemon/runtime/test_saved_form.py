@@ -9,6 +9,7 @@ from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
 from decimal import Decimal
 from typing import Any, NamedTuple, TypedDict
 
+import attrs
 import msgspec
 import pytest
 
@@ -317,3 +318,79 @@ async def test_the_harness_also_gives_a_planned_action_the_saved_arguments(autoj
         await harness.call(Orders.begin)
         await harness.advance(60.0)
         assert harness.agent.state.anything == NOTED
+
+
+@dataclasses.dataclass
+class Price:
+    cents: int
+    extra: Any = None
+
+    def __post_init__(self):
+        self.cents *= 100
+
+
+@attrs.define
+class Part:
+    weight: float = 0
+    parts: "list[Part]" = attrs.Factory(list)
+    _parent: Any = attrs.field(default=None, eq=False)
+
+
+class Stock(msgspec.Struct):
+    prices: tuple[Price, ...] = ()
+    parts: list[Part] = []
+    lines: list[Line] = []
+    at: datetime | None = None
+
+
+OPENING = Line(datetime(2027, 3, 1, tzinfo=Summer()))
+
+
+class Shop(muster.Agent):
+    state: Stock
+
+    @muster.action
+    def price(self) -> None:
+        self.state.prices += (Price(3, Decimal(1)),)
+
+    @muster.action
+    def add(self) -> None:
+        part, inner = Part(5), Line()
+        part.parts.append(Part(parent=part))
+        line = Line(OPENING.due_at, parts=[inner])
+        self.index = {"kept": (part, line, inner)}
+        self.state.parts.append(part)
+        self.state.lines += [line, OPENING]
+
+    @muster.action
+    def change(self) -> None:
+        part, line, inner = self.index["kept"]
+        part.weight = line.price = inner.price = 7.0
+
+    @muster.action
+    def fold(self) -> None:
+        self.state.at = datetime(2027, 10, 31, 2, 30, fold=1)
+
+
+async def test_a_post_init_does_not_change_the_state_at_each_save(autojump_clock, caplog):
+    async with AgentHarness(Shop()) as harness:
+        for _ in range(3):
+            await harness.call(Shop.price)
+        assert [(each.cents, each.extra) for each in harness.agent.state.prices] == [(300, "1")] * 3
+    assert "in state.prices.cents, a `__post_init__` changes the value" in caplog.text
+
+
+async def test_writes_through_an_index_reach_objects_that_were_converted(autojump_clock):
+    async with Cluster(Shop) as cluster:
+        await cluster.agent("shop").call(Shop.add)
+        await cluster.agent("shop").call(Shop.change)
+        state = cluster.state("shop")
+    line = state.lines[0]
+    assert (state.parts[0].weight, line.price, line.parts[0].price) == (7.0, 7.0, 7.0)
+    assert isinstance(OPENING.due_at.tzinfo, Summer)
+
+
+async def test_a_datetime_loses_its_fold_with_the_action(autojump_clock):
+    async with AgentHarness(Shop()) as harness:
+        await harness.call(Shop.fold)
+        assert harness.agent.state.at.fold == 0
