@@ -6,9 +6,10 @@ from collections.abc import Callable
 from typing import Any, NoReturn, cast
 
 from muster.client.typed.queue import AsyncQueue
+from muster_protocol.agents.call_failures import CallFailed
 from muster_protocol.agents.link import CALL_S
 from muster_protocol.agents.method_calls import AsyncCalls
-from muster_protocol.errors import UsageError
+from muster_protocol.errors import Refused, UsageError
 
 
 class _Calls:
@@ -24,7 +25,12 @@ class _Calls:
     async def call(self, action: str, /, *, timeout_s: float = CALL_S, **params: Any) -> Any:
         """By default, the call ends before that of the agent's own caller."""
         handle = self._handle(timeout_s=None if timeout_s == CALL_S else timeout_s)
-        return await handle.call(action, **params)
+        try:
+            return await handle.call(action, **params)
+        except Refused as error:
+            if error.reason in ("full", "not-found"):  # the work must not get lost
+                raise CallFailed(error.reason, str(error)) from None
+            raise
 
     async def _put_job(self, _queue: AsyncQueue, job: dict[str, Any], timeout_s: float) -> str:
         return str(await self.call("put", timeout_s=timeout_s, **job))

@@ -49,7 +49,8 @@ from muster_protocol.errors import UsageError
 
 
 class Acting:
-    """The part of `Agent` that belongs to the running action, for the methods of agents."""
+    """The part of `Agent` that belongs to the running action, for the methods of agents. An
+    agent may have a helper called `do`, so these methods do not call `self.do`."""
 
     context: Callable[..., ActionContext]
 
@@ -109,7 +110,7 @@ class Acting:
 
         Errors: UsageError in an `async` action that is not `exclusive`.
         """
-        self.do(Emit(signal, data or {}))
+        Acting.do(self, Emit(signal, data or {}))
 
     def plan(
         self, delay_s: float, action: Plain[P, Any], /, *args: P.args, **params: P.kwargs
@@ -126,7 +127,7 @@ class Acting:
         `@muster.action`; Refused("too-large") if the planned actions would not fit.
         """
         called = Called(action, args, params)
-        self.do(Schedule(Invoke(called.name, called.params), delay_s))
+        Acting.do(self, Schedule(Invoke(called.name, called.params), delay_s))
 
     def forget(self) -> None:
         """Delete this agent's state, entries and planned actions, once this action has succeeded.
@@ -136,7 +137,7 @@ class Acting:
 
         Errors: UsageError in an `async` action that is not `exclusive`.
         """
-        self.do(self.current.forget())
+        Acting.do(self, self.current.forget())
 
 
 def declared(kind: type, base: type, names: Mapping[str, Any]) -> dict[str, Action]:

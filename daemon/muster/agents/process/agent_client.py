@@ -41,6 +41,7 @@ from muster.runtime.actions import NO_OTHERS, OtherAgent, OtherAgents, checked_t
 from muster.runtime.asyncio_actions import in_trio
 from muster.runtime.tracing import TRACE
 from muster_protocol.agents import payloads, traces
+from muster_protocol.agents.call_failures import CallFailed, error_of_call
 from muster_protocol.agents.link import (
     CALL_S,
     SHARED,
@@ -149,7 +150,7 @@ class AgentClient(OtherAgents):
         try:
             return _answer(await call.run_async(send))
         except TimedOut as error:
-            raise Refused("timed-out", str(error)) from None
+            raise CallFailed("timed-out", str(error)) from None
 
     def stream(self, name: str, called: Called, timeout_s: float) -> AsyncGenerator[Any]:
         """Errors: as `call`."""
@@ -161,7 +162,7 @@ class AgentClient(OtherAgents):
             try:
                 return await in_trio(send, step)
             except TimedOut as error:
-                raise Refused("timed-out", str(error)) from None
+                raise CallFailed("timed-out", str(error)) from None
 
         async def leave(step: Step) -> None:
             with trio.move_on_after(LEAVE_TIMEOUT_S) as scope:
@@ -226,7 +227,7 @@ def _answer(outcome: Outcome) -> Any:
         raise traces.attach(OutcomeUnknown(outcome.why), outcome.trace_id, outcome.tracebacks)
     if outcome.refusal:
         raise traces.attach(
-            Refused(outcome.refusal, outcome.why), outcome.trace_id, outcome.tracebacks
+            error_of_call(outcome.refusal, outcome.why), outcome.trace_id, outcome.tracebacks
         )
     return outcome.value
 

@@ -55,10 +55,10 @@ from muster.runtime.directives import (
 )
 from muster.runtime.mailbox import TimerHeap
 from muster_protocol.agents import values
+from muster_protocol.agents.call_failures import is_answer
 from muster_protocol.agents.link import failure
 from muster_protocol.agents.planned import BACKOFF_MAX_S, Interrupted, PlannedAction
 from muster_protocol.effects import DeadlineReached, Effect
-from muster_protocol.errors import Refused, UsageError
 
 SLOT_RETRY_INTERVAL_S: Final = 0.1
 """How long a planned action waits if too many `async` ones are in flight."""
@@ -297,7 +297,7 @@ class EventRunner:
         effects, error = self._transactions.run(event, cause, now)
         if error is not None:
             effects = after_error(error, None)
-        is_refusal = isinstance(event.error, Refused | UsageError)
+        is_refusal = is_answer(event.error)
         compensates = self._agent.is_for_failures(self._agent.action(event.action))
         has_refused = is_refusal and event.attempts > 0 and not compensates
         handles_failures = type(self._agent).handle_failure is not Agent.handle_failure
@@ -337,7 +337,7 @@ class EventRunner:
         reason = failure(failed.error).why
         if not failed.attempts:  # it has not begun: too many others are in flight
             return planned.again(wall + SLOT_RETRY_INTERVAL_S)
-        is_final = failed.is_last or isinstance(failed.error, Refused | UsageError)
+        is_final = failed.is_last or is_answer(failed.error)
         if is_final or failed.attempts >= tries_of(self._agent, failed.action):
             handler = self._agent.after_failure(failed)
             follow_up = self._plans.draft(handler.action, handler.params, wall)

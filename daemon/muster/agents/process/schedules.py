@@ -10,6 +10,7 @@ from typing import Any
 
 from muster.runtime.agent import Agent, Tick
 from muster.runtime.directives import Schedule
+from muster_protocol.agents.call_failures import is_answer
 from muster_protocol.agents.link import failure
 from muster_protocol.agents.planned import ENDED, PlannedAction
 from muster_protocol.agents.state import SavedTimer
@@ -65,7 +66,7 @@ class Schedules:
 
     def record_result(self, tick: Tick, error: Exception | None) -> None:
         """A run of this schedule has ended. Count its failures in a row."""
-        if error is None or isinstance(error, Refused):
+        if error is None or (isinstance(error, Refused) and is_answer(error)):
             self._failing.pop(tick.index, None)
         else:
             self._record_failure(tick, failure(error).why, self._agent.every(tick).params)
