@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import shlex
 from typing import TYPE_CHECKING, Any, Final
 
@@ -170,7 +169,7 @@ def _answer(result: CallResult) -> list[Block]:
 
 def _text(value: Any) -> str:
     """A text as it is, anything else as JSON."""
-    return value if isinstance(value, str) else json.dumps(value, default=str)
+    return value if isinstance(value, str) else render.value_text(value)
 
 
 # --- muster state ---------------------------------------------------------------------------------
@@ -180,7 +179,7 @@ muster state show counter
 muster state show counter --json | jq .state
 muster state show counter --apart   # what a host did while it was isolated
 muster state show orders --steps    # what is planned, and what has failed
-muster state retry orders           # retries all planned actions that have failed
+muster state retry orders           # retries all that has failed, also of all keys
 muster state forget orders ID       # ... or gives it up
 muster state entries cart/anna 2026/ # its entries whose keys begin so
 muster state list                   # what each program takes of the store
@@ -238,6 +237,8 @@ def _state(args: argparse.Namespace, context: Context) -> int:
             view = _apart_view
         context.show(context.client.programs.state(args.name), view)
         return Exit.OK
+    if args.verb == "retry" and not args.ids and _is_keyed_class(args.name, context):
+        return _retry_class(args.name, context)
     if args.verb in ("retry", "forget"):
         decision = {"retry": RETRY, "forget": FORGET}[args.verb]
         ids = args.ids or _failed_ids(context.client.programs.state(args.name))
@@ -252,6 +253,33 @@ def _state(args: argparse.Namespace, context: Context) -> int:
     timeout_s = RESET_TIMEOUT_S + stop_after_s(context, args.name)
     result = context.requests.with_timeout(timeout_s).programs_reset(name=args.name)
     context.show(result, render.done)
+    return Exit.OK
+
+
+def _is_keyed_class(name: str, context: Context) -> bool:
+    rows = () if "/" in name else context.client.programs.list(name).programs
+    return any(row.program is not None and row.program.keyed for row in rows)
+
+
+def _retry_class(name: str, context: Context) -> int:
+    """An action that may have taken effect is left out: somebody has to decide about each."""
+    from muster_protocol.agents.planned import RETRY
+    from muster_protocol.control.bases import DoneResult
+
+    client = context.client
+    retried = unknown = 0
+    for key in [row.key for row in client.states.sizes(name) if row.trouble]:
+        failed = [row for row in client.programs.state(f"{name}/{key}").planned if row.why]
+        unknown += sum(row.state == "unknown" for row in failed)
+        if ids := [row.id for row in failed if row.state not in ("begun", "unknown")]:
+            client.agent(name, key).call(RETRY, ids=ids)
+            retried += len(ids)
+    if unknown:
+        hint = f"muster state list {name} --failed shows their keys: retry each as {name}/KEY"
+        context.terminal.note(f"left out {unknown} that may already have run; {hint}")
+    if not retried:
+        raise LocalError(f"the agents of {name} have no failed action to retry")
+    context.show(DoneResult(message=f"planned actions retried: {retried}"), render.done)
     return Exit.OK
 
 
@@ -279,7 +307,7 @@ def _entries(args: argparse.Namespace, context: Context) -> int:
     while not is_last:
         page = context.client.programs.entries(args.name, prefix=args.prefix, after=after)
         for row in page.entries:
-            context.show_item(row, lambda row: [f"{row.key}  {json.dumps(row.value, default=str)}"])
+            context.show_item(row, lambda row: [f"{row.key}  {render.value_text(row.value)}"])
         after = page.next
         is_last = not page.next
     return Exit.OK
@@ -352,7 +380,7 @@ def _apart_view(result: StateResult) -> list[Block]:
 
 
 def _fields(state: dict[str, Any]) -> Table:
-    rows = [[name, json.dumps(value, default=str)] for name, value in state.items()]
+    rows = [[name, render.value_text(value)] for name, value in state.items()]
     return Table(["FIELD", "VALUE"], rows)
 
 

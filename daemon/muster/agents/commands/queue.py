@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import json
 import shlex
 import time
 from typing import TYPE_CHECKING, Any, Final
@@ -100,7 +99,7 @@ def _table(jobs: list[JobRow]) -> Table:
 
 
 def _text(data: Any) -> str:
-    return "" if data is None else render.beginning(json.dumps(data, default=str))
+    return "" if data is None else render.beginning(render.value_text(data))
 
 
 def _when(in_s: float) -> str:

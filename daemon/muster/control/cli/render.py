@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import binascii
 import codecs
+import json
 import os
 import re
 import sys
@@ -240,11 +241,31 @@ valid JSON."""
 
 def to_json(result: Any, *, one_line: bool = False) -> str:
     """`result` (a struct or plain values), with a line feed at the end."""
-    plain = _without_bytes(msgspec.to_builtins(result, builtin_types=(bytes,), str_keys=True))
-    encoded = msgspec.json.encode(plain)
+    try:
+        plain = msgspec.to_builtins(result, builtin_types=(bytes,), str_keys=True)
+    except TypeError:
+        plain = _with_text_keys(msgspec.to_builtins(result, builtin_types=(bytes,)))
+    encoded = msgspec.json.encode(_without_bytes(plain))
     if not one_line:
         encoded = msgspec.json.format(encoded, indent=2)
     return encoded.decode().translate(_ESCAPED) + "\n"
+
+
+def value_text(value: Any) -> str:
+    """A value of an agent or a job, as one line of JSON for people."""
+    return json.dumps(_with_text_keys(value), default=str)
+
+
+def _with_text_keys(value: Any) -> Any:
+    """The keys of an agent's dicts may be more than JSON allows, such as tuples."""
+    if isinstance(value, dict):
+        return {_key_text(key): _with_text_keys(item) for key, item in value.items()}
+    return [*map(_with_text_keys, value)] if isinstance(value, list | tuple) else value
+
+
+def _key_text(key: Any) -> str:
+    plain = key if isinstance(key, str) else msgspec.to_builtins(key)
+    return plain if isinstance(plain, str) else msgspec.json.encode(plain).decode()
 
 
 def _without_bytes(value: Any) -> Any:

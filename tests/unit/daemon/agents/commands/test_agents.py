@@ -456,10 +456,41 @@ def test_state_shows_what_was_tried_and_takes_decisions(daemon: FakeDaemon, at: 
         asked = daemon.requests[-1].params
         assert (asked["action"], asked["params"]) == (f"muster.{verb}", {"ids": ["1a", "2b"]})
     daemon.answers("programs.call", CallResult())
+    daemon.answers("programs.list", ProgramsResult(programs=[], hosts=[], is_held=False))
     assert at("state", "retry", "shop").code == 0
     assert daemon.requests[-1].params["params"] == {"ids": ["1a", "2b"]}, "all that have failed"
     daemon.answers("programs.call", CallResult(refusal="busy", why="1a is under way"))
     assert at("state", "forget", "shop", "1a").stderr == "muster: shop: 1a is under way\n"
+
+
+def test_retry_of_a_class_leaves_out_what_may_have_run(daemon: FakeDaemon, at: Muster) -> None:
+    keyed = Program(task=Task(agent=AgentCode(module="shop", keyed=True)))
+    row = ProgramRow(name="shop", state="running", copies=[], program=keyed)
+    daemon.answers("programs.list", ProgramsResult(programs=[row], hosts=[], is_held=False))
+    rows = [AgentRow(key=key, wall=0.0, size=1, trouble=key.strip("c")) for key in "abc"]
+    daemon.answers("programs.agents", AgentsResult(agents=rows))
+    planned = [
+        PlannedRow(id=state, action="pay", params={}, state=state, due=0.0, why="it has failed")
+        for state in ("failed", "unknown")
+    ]
+    answer = StateResult(name="shop", state={}, wall=0.0, size=9, size_max=99, planned=planned)
+    daemon.answers("programs.state", answer)
+    daemon.answers("programs.call", CallResult())
+    done = at("state", "retry", "shop")
+    calls = [each.params for each in daemon.requests if each.method == "programs.call"]
+    assert [(each["name"], each["params"]) for each in calls] == [
+        (f"shop/{key}", {"ids": ["failed"]}) for key in "ab"
+    ]
+    assert done.out == "planned actions retried: 2\n"
+    assert "left out 2 that may already have run" in done.stderr
+
+
+@pytest.mark.parametrize("options", [(), ("--json",)])
+def test_a_state_is_shown_whatever_the_keys_of_its_dicts(daemon, at, options) -> None:
+    state = {"grid": {(1, 2): "x", None: "y", b"z": "z"}}
+    answer = StateResult(name="shop", state=state, wall=0.0, size=9, size_max=99)
+    daemon.answers("programs.state", answer)
+    assert '"[1,2]": "x"' in at("state", "show", "shop", *options).out
 
 
 def test_the_state_of_another_side_is_shown_with_what_became_of_it(
