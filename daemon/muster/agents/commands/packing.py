@@ -143,7 +143,8 @@ def refuse_script(path: str, files: Collection[str] = ()) -> None:
     if is_imported and not may_have_agent(parsed(file), modules):
         raise Misused(
             f"{file} defines no agent, and is not executable with a #! line; nothing has run",
-            "--deps sends a script to the hosts, and runs it. If they have the file already: "
+            "--deps sends a script with a `# /// script` header to the hosts, and runs it. If they "
+            "have the file already: "
             f"-- python3 {quote(os.path.abspath(file))}. For an agent that is defined elsewhere, "
             "use --module",
         )
