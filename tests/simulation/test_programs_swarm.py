@@ -150,7 +150,7 @@ def test_the_shards_of_a_class_with_keys_are_spread_evenly_after_all_faults(
 def test_generated_runs_differ_and_are_the_seeds_own() -> None:
     options = [generate_options(seed) for seed in range(1, 60)]
     assert options == [generate_options(seed) for seed in range(1, 60)]
-    assert {kind for each in options for kind in each.faults} == set(FAULTS)
+    assert {kind for each in options for kind in each.faults} == {*FAULTS, "clone"}
     assert {name for each in options for name in each.programs} == set(PROGRAMS)
 
 

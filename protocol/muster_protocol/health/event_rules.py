@@ -392,6 +392,7 @@ IGNORED: Final[Mapping[str, str]] = {
     "agent.spawn.refused": "the caller gets the error",
     "agent.stop.refused": "the caller gets the error",
     "job.failed": "in the queue's own output",
+    "locks.places.differ": "the client gets a warning, and muster locks shows it",
     "api.client.refused": "in the log of muster-api, which has no events",
     "api.internal-error": "in the log of muster-api, which has no events",
     "blob.repair.postponed": "retried: too few copies are a problem in the status",

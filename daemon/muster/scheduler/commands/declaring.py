@@ -314,9 +314,9 @@ def _secrets(texts: list[tuple[str, str]], context: Context, directory: str) -> 
 
 def _of_variables(table: argparse.Namespace, context: Context) -> dict[str, bytes]:
     """The secrets that variables hold: those of a compose project, or else of this command."""
-    variables = getattr(table, "variables", context.environ)
     secrets = {}
     for name, variable in getattr(table, "secret_variables", {}).items():
+        variables = getattr(table, "variables", context.environ)
         _check_secret_name(name)
         if variable not in variables:
             hint = "if the cluster has this secret already: muster apply --keep-secrets"
