@@ -6,18 +6,24 @@
    stores a task (`tasks`). It also rewrites the program's record, which fails a concurrent start.
 3. Any node carries the task out: it deletes the old entries, moves the staged ones page by page,
    and writes the state. Whoever starts the class or reads its agents first finishes that.
+   No commit of this step grows the store or a quota, so it also works if they are full.
+
+A backup may be taken at any of these steps. A whole restore brings back the task. Whoever reads
+single agents from a backup has to use `after_move`.
 
 Rejected: a command of the store that moves all entries at once. A voter would pause for seconds.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
+from msgspec.structs import replace
+
 from muster.agents.stored.access import AgentStore, has_revision
-from muster_protocol.agents.state import IMPORTING, SavedState
-from muster_protocol.base.wire.framing import encode
-from muster_protocol.programs.records import STAGED, STATES, entries_of
+from muster_protocol.agents.staged import BLANK, directory_of, head_of, staged_entries_of
+from muster_protocol.programs.records import ENTRIES, STATES, entries_of
 from muster_protocol.store.commands import (
     BulkTransaction,
     Condition,
@@ -31,24 +37,7 @@ from muster_protocol.store.commands import (
     Transaction,
 )
 
-BLANK: Final = encode(SavedState(0, IMPORTING, b""))
 ALL_ENTRIES: Final = (("", "\U0010ffff"),)
-
-
-def directory_of(agent: str) -> str:
-    """The beginning of all staged keys of an agent."""
-    return f"{STAGED}{agent}\0"
-
-
-def head_of(agent: str) -> str:
-    """The key with the size of the staged entries, and after the last piece with the state. It is
-    sorted first, so a piece that follows any deletion fails its condition."""
-    return directory_of(agent) + "a"
-
-
-def staged_entries_of(agent: str) -> str:
-    """The beginning of the keys of an agent's staged entries."""
-    return directory_of(agent) + "e"
 
 
 async def discard(store: AgentStore, prefix: str, guards: tuple[Condition, ...]) -> None:
@@ -76,9 +65,37 @@ async def move_some(store: AgentStore, task: KeyValue, agent: str) -> None:
     prefix = staged_entries_of(agent)
     page = await store.execute(List(prefix))
     assert isinstance(page, Done), "a listing always succeeds"
-    if values := {each.key.removeprefix(prefix): each.value for each in page.entries}:
-        await store.commit(BulkTransaction(guards, blank, entries_of(agent), (), values))
-        await store.commit(BulkTransaction(guards, blank, prefix, (("", max(values)),), {}))
+    if page.entries:
+        moved = (_moved(each, agent) for each in page.entries)
+        values = {each.key.removeprefix(ENTRIES): each.value for each in moved}
+        staged = prefix.removeprefix(ENTRIES), page.entries[-1].key.removeprefix(ENTRIES)
+        await store.commit(BulkTransaction(guards, blank, ENTRIES, (staged,), values))
     elif (head := await store.read(head_of(agent))) is not None:
         end = (Put(state.key, head.value), Delete(head.key), Delete(task.key))
         await store.commit(Transaction(guards, end))
+
+
+def after_move(
+    stored: Callable[[], Iterable[KeyValue]], task: KeyValue, agent: str
+) -> Iterator[KeyValue]:
+    """The keys of a backup that has this task, with the agent's data as the task would leave them.
+    `stored` reads the backup from its beginning."""
+    wanted = (STATES + agent, head_of(agent))
+    found = {each.key: each for each in stored() if each.key in wanted}
+    state = found.get(STATES + agent)
+    if state is None or state.value != BLANK:  # it was reset meanwhile
+        yield from stored()
+        return
+    has_old_entries = state.revision == task.revision
+    for each in stored():
+        if each.key == state.key:
+            yield replace(each, value=found[head_of(agent)].value)
+        elif each.key.startswith(staged_entries_of(agent)):
+            yield _moved(each, agent)
+        elif not (has_old_entries and each.key.startswith(entries_of(agent))):
+            yield each
+
+
+def _moved(staged: KeyValue, agent: str) -> KeyValue:
+    name = staged.key.removeprefix(staged_entries_of(agent))
+    return replace(staged, key=entries_of(agent) + name)

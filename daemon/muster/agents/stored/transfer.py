@@ -21,14 +21,14 @@ from msgspec.structs import replace
 
 from muster.agents.stored import staging
 from muster.agents.stored.access import AgentStore, concurrently, has_revision
-from muster.agents.stored.staging import ALL_ENTRIES, BLANK
+from muster.agents.stored.staging import ALL_ENTRIES
 from muster.agents.stored.tasks import POLL_INTERVAL_S, StoredTask, finish_import
 from muster_protocol.agents.entries import PURGE_MARKER
 from muster_protocol.agents.export_lines import ExportedAgent, check_agent
+from muster_protocol.agents.staged import BLANK, directory_of, head_of, staged_entries_of
 from muster_protocol.agents.state import SAVED_STATES
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.control.states import (
-    PIECE_BYTES_MAX,
     AgentPiece,
     ImportParams,
     PiecesResult,
@@ -172,8 +172,8 @@ class _Writer:
         if is_first and not piece.saved:
             size = _stored_size(agent, piece.total_entries + 2, piece.total_bytes)
             if self._may_stage:
-                await staging.discard(self._store, staging.directory_of(agent), self._guards)
-                await self._check_space(agent, size, beside=size + min(size, PIECE_BYTES_MAX))
+                await staging.discard(self._store, directory_of(agent), self._guards)
+                await self._check_space(agent, size, beside=size)
                 return await self.stage(piece)
             if existing is not None:
                 await self._check_space(agent, size)
@@ -191,7 +191,7 @@ class _Writer:
         """Stage a piece of a large agent, and replace the agent after its last one. Returns the
         revision of the piece."""
         agent = self._agent_of(piece)
-        key = staging.head_of(agent)
+        key = head_of(agent)
         expected = self._params.continues.get(piece.key, 0)
         found = await self._store.execute(Get(key))
         head = found.entry if isinstance(found, Done) else None
@@ -205,7 +205,7 @@ class _Writer:
             value = _imported(piece.saved, found.revision)
             await self._check_space(agent, size + _stored_size(agent, 2, len(value)), beside=0)
         conditions = (*self._guards, has_revision(key, expected))
-        prefix = staging.staged_entries_of(agent)
+        prefix = staged_entries_of(agent)
         revision = await self._commit(
             BulkTransaction(conditions, Put(key, value), prefix, (), piece.entries)
         )

@@ -14,6 +14,8 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from msgspec.structs import replace
 
+from muster.agents.stored import staging
+from muster.agents.stored.tasks import STORED_TASKS
 from muster.backups.commands import databases
 from muster.backups.commands import manifest as m
 from muster.backups.commands.blobs import upload_of
@@ -53,7 +55,8 @@ from muster_protocol.programs.records import (
 )
 from muster_protocol.programs.removal import removal_warning
 from muster_protocol.scheduler.secret_files import contents
-from muster_protocol.store.commands import Done, Get
+from muster_protocol.store.commands import Done, Get, KeyValue
+from muster_protocol.store.deletions import TASKS
 from muster_protocol.store.slices import entries_of_backup
 from muster_protocol.volumes.import_hosts import choose_host
 
@@ -242,7 +245,7 @@ class _Restore:
         """A program's records below a prefix, in groups that fit one transaction."""
         batch: dict[str, bytes] = {}
         size_bytes = 0
-        for item in entries_of_backup(read_backup(self._backup / m.STORE).slices):
+        for item in self._stored(name):
             key = item.key.removeprefix(prefix)
             if not item.key.startswith(prefix) or program_of_key(key) != name:
                 continue
@@ -256,6 +259,18 @@ class _Restore:
             size_bytes += item_bytes
         if batch:
             yield batch
+
+    def _stored(self, name: str) -> Iterator[KeyValue]:
+        """All keys of the backup. If an import was replacing an agent of this program, that agent
+        has its new data."""
+
+        def read() -> Iterator[KeyValue]:
+            return entries_of_backup(read_backup(self._backup / m.STORE).slices)
+
+        entry = self._state.entry(TASKS + name)
+        if entry is not None and (task := STORED_TASKS.decode(entry.value)).kind == "import":
+            return staging.after_move(read, entry, task.agent)
+        return read()
 
     def send_volume(self, name: str, program: Program) -> str:
         """Unpack the volume, on its former host if possible. Returns the host; "" without one."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import collections
 
 from muster_protocol.agents.queue import is_unfinished
+from muster_protocol.agents.staged import BLANK, head_of
 from muster_protocol.agents.state import SAVED_STATES
 from muster_protocol.errors import RemoteError
 from muster_protocol.programs.agent_names import program_of_key
@@ -21,15 +22,22 @@ class Tally:
         self.agents = 0
         self.queued = collections.Counter[str]()
         self.planned = collections.Counter[str]()
+        self._staged_states: dict[str, bytes] = {}
+        """The states that imports have staged, by their future keys. They are sorted first."""
 
     def count(self, item: KeyValue) -> bool:
         """Count an entry. False if it is a record of the cluster instead."""
-        if item.key.startswith(ENTRIES):
-            if is_unfinished(item.value) and not item.key.startswith(STAGED):
+        if item.key.startswith(STAGED):
+            agent = item.key.removeprefix(STAGED).partition("\0")[0]
+            if item.key == head_of(agent):
+                self._staged_states[STATES + agent] = item.value
+        elif item.key.startswith(ENTRIES):
+            if is_unfinished(item.value):
                 self.queued[program_of_key(item.key.removeprefix(ENTRIES))] += 1
         elif item.key.startswith(STATES):
             self.agents += 1
-            self.planned[program_of_key(item.key.removeprefix(STATES))] += _plans(item.value)
+            saved = self._staged_states.get(item.key, BLANK) if item.value == BLANK else item.value
+            self.planned[program_of_key(item.key.removeprefix(STATES))] += _plans(saved)
         elif item.key.startswith("\0"):
             return item.key.startswith(PAGED)
         else:

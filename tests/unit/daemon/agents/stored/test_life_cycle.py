@@ -14,7 +14,7 @@ import trio
 
 import muster
 from muster.agents.process.keyed import KeyedRun
-from muster.agents.stored import transfer
+from muster.agents.stored import staging, transfer
 from muster.agents.stored.access import AgentStore
 from muster.client.errors import Conflict
 from muster.testing import Cluster
@@ -23,7 +23,8 @@ from muster_protocol.agents.link import ExpireAgents
 from muster_protocol.errors import Refused, UsageError
 from muster_protocol.programs.agent_names import shard_of
 from muster_protocol.programs.records import STAGED, STATES
-from muster_protocol.store.commands import List
+from muster_protocol.store.capacity import LIMIT
+from muster_protocol.store.commands import List, Put
 
 pytestmark = pytest.mark.slow
 
@@ -271,6 +272,29 @@ async def test_an_interrupted_import_leaves_each_agent_all_old_or_all_new(
             if "bob" in found:
                 break
     assert outcomes == {0, 1, 2}
+
+
+@pytest.mark.parametrize("limit", ["store", "quota"])
+async def test_an_import_moves_its_entries_although_no_space_is_left(
+    autojump_clock, monkeypatch, limit
+):
+    lines = [large_line("anna", 2, range(2_500))]
+    move_some = staging.move_some
+
+    async def fill_and_move(store, task, agent):
+        if limit == "store":
+            await store.execute(Put(LIMIT, b"1000"))
+        else:
+            await cluster.set_quota("chat", 1_000)
+        await move_some(store, task, agent)
+
+    async with Cluster(Chat) as cluster:
+        await say(cluster, "anna")
+        await cluster.programs.stop("chat")
+        monkeypatch.setattr(staging, "move_some", fill_and_move)
+        await cluster.states.import_lines("chat", lines, replace=True)
+        assert data_in(await exported(cluster)) == data_in(lines)
+        assert not cluster._store.applied.read(List(STAGED)).entries
 
 
 async def test_an_import_replaces_agents_with_the_largest_entries_and_keys(autojump_clock):
