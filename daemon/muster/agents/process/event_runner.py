@@ -335,10 +335,12 @@ class EventRunner:
         that is retried until it is done."""
         wall = self._wall()
         reason = failure(failed.error).why
+        # A deployment may have changed the limit since this try has begun.
+        planned = planned.limited_to(tries_of(self._agent, failed.action))
         if not failed.attempts:  # it has not begun: too many others are in flight
             return planned.again(wall + SLOT_RETRY_INTERVAL_S)
         is_final = failed.is_last or is_answer(failed.error)
-        if is_final or failed.attempts >= tries_of(self._agent, failed.action):
+        if is_final or failed.attempts >= planned.tries:
             handler = self._agent.after_failure(failed)
             follow_up = self._plans.draft(handler.action, handler.params, wall)
             return replace(follow_up, id=planned.id, next_wall=wall, follows=True)

@@ -260,7 +260,7 @@ class Plans:
             if planned.id in self._actions:  # an earlier release may have saved two equal ones
                 planned = self.draft(timer.action, timer.params, timer.due_wall)
             is_step = self._agent.is_step(planned.timer.action)
-            if planned.id in self._in_flight or planned.is_used_up:
+            if planned.id in self._in_flight or (planned.is_used_up and not is_step):
                 self.put(planned)
             elif planned.has_begun and is_step:  # `EventRunner` ends this try when it is due
                 reason = planned.why if planned.is_unknown else INTERRUPTED
@@ -289,12 +289,14 @@ def may_repeat(agent: Agent, planned: PlannedAction) -> bool:
 
 
 def limit_of(agent: Agent, planned: PlannedAction) -> int:
-    """How many tries the `retries` of this action allow; 0 if it declares none."""
+    """After how many tries this action waits for an operator; 0 if it declares no `retries`. A step
+    never does: it has to go on until it begins, so that the action of `failures` can follow."""
     try:
         declared = agent.action(planned.timer.action)
     except UsageError:
         return 0
-    return 1 + declared.retries if declared.has_own_retries else 0
+    has_limit = declared.has_own_retries and not agent.is_step(declared.name)
+    return 1 + declared.retries if has_limit else 0
 
 
 def may_have_begun(agent: Agent, saved: SavedState) -> list[SavedTimer]:

@@ -1,14 +1,16 @@
 """An explicit `retries` limits the tries of a planned action."""
 
 import pytest
+from msgspec.structs import replace
 
 import muster
 from muster.agents.handlers.states import _planned_row
 from muster.testing import Cluster
 from muster_protocol.agents.planned import planned_in, problem
 from muster_protocol.agents.state import SAVED_STATES
+from muster_protocol.base.wire.framing import encode
 from muster_protocol.programs.records import STATES
-from muster_protocol.store.commands import List
+from muster_protocol.store.commands import List, Put
 
 # The record of the attempts has to outlive a host.
 pytestmark = pytest.mark.filterwarnings("ignore::muster.testing.UnsavedDataWarning")
@@ -129,3 +131,74 @@ async def test_a_try_counts_if_its_host_dies(autojump_clock):
         (failed,) = planned(cluster)
     assert (len(attempts), cluster.deaths) == (2, 2)
     assert "no retries left: it was interrupted" in problem([failed])
+
+
+class Bank(muster.Agent):
+    @muster.action
+    def ping(self) -> None:
+        pass
+
+
+def paying(retries):
+    """A workflow whose step always fails."""
+
+    class Pay(muster.Agent):
+        @muster.action
+        def begin(self) -> None:
+            self.plan(0.0, Pay.charge)
+
+        @muster.action(retries=retries, backoff=SLOWLY)
+        async def charge(self) -> None:
+            attempts.append("charge")
+            await self.cluster.agent("bank").call(Bank.ping)
+            raise ValueError("no")
+
+        @muster.action
+        def undo(self) -> None:
+            attempts.append("undo")
+
+        failures = {charge: undo}  # noqa: RUF012 (it is only read)
+
+    return Pay
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "is_interrupted", "tries"),
+    [
+        (1, 3, True, 4),
+        (5, 0, True, 2),
+        (5, None, True, 2),
+        (2, 3, False, 4),
+        (5, 0, False, 3),
+        (5, None, False, 3),
+    ],
+)
+async def test_a_step_ends_although_a_deployment_changes_its_retries(
+    before, after, is_interrupted, tries, autojump_clock
+):
+    async with Cluster(Bank, asks=paying(before)) as cluster:
+        await cluster.agent("asks").call("begin")
+        await cluster.advance(1.0)
+        if is_interrupted:
+            cluster.kill_host_during("ping")
+        await cluster.advance(100.0)
+        assert (len(attempts), planned(cluster)[0].has_begun) == (2, is_interrupted)
+        await cluster.replace(asks=paying(after))
+        await cluster.advance(DAY)
+        assert (attempts, planned(cluster)) == (["charge"] * tries + ["undo"], [])
+
+
+async def test_a_step_goes_on_if_it_was_saved_without_a_try_left(autojump_clock):
+    """Release 0.6 saves that after a deployment has raised the limit."""
+    async with Cluster(Bank, asks=paying(2)) as cluster:
+        await cluster.agent("asks").call("begin")
+        await cluster.advance(1.0)
+        await cluster.programs.stop("asks")
+        (step,) = planned(cluster)
+        store = cluster._daemon._store
+        saved = SAVED_STATES.decode((await store.read(STATES + "asks")).value)
+        saved = replace(saved, timers=(replace(step, tries=1).saved(),))
+        await store.execute(Put(STATES + "asks", encode(saved)))
+        await cluster.programs.start("asks")
+        await cluster.advance(DAY)
+    assert attempts == ["charge"] * 3 + ["undo"]
