@@ -11,6 +11,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import BrokenExecutor, Executor, as_completed, wait
@@ -22,6 +23,7 @@ import pytest
 import muster as library
 from integration.conftest import fresh_network
 from integration.test_agents_page import BLOCK, DOCS, a_reader
+from muster.agents.pool import child
 from muster.node.commands.local_cluster import LocalCluster, LocalNode, wait_for
 from testkit.daemons import IN_TIME_S, muster, with_workers
 
@@ -230,6 +232,27 @@ def test_calls_that_wait_for_their_own_pool_need_one_process_for_each_level(pool
     pids = [pid for each in pool.map(leaves, [4] * 3, timeout=4 * IN_TIME_S) for pid in each]
     assert len(pids) == 3 * 2**4
     assert len(set(pids)) <= 2 * 5
+
+
+def test_an_extra_process_ends_although_a_call_has_left_a_thread(
+    pool: Executor, tmp_path: Path
+) -> None:
+    wait_for_ever = gated(tmp_path)
+
+    def leave_thread() -> int:
+        threading.Thread(target=threading.Event().wait).start()
+        return os.getpid()
+
+    def nest() -> int:
+        with library.Client() as cluster, cluster.executor("pool") as inner:
+            return inner.submit(leave_thread).result()
+
+    pool.submit(wait_for_ever)  # it occupies the other process
+    pid_at(tmp_path)
+    assert any(map(child._serves_futures, threading.enumerate())), "these may take any time"
+    pid = pool.submit(nest).result(IN_TIME_S)
+    pool.cancel_all()
+    wait_for(lambda: not psutil.pid_exists(pid), 3 * IN_TIME_S, "the extra process runs on")
 
 
 def test_an_endless_recursion_of_nested_calls_fails(pool: Executor) -> None:

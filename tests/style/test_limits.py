@@ -440,6 +440,9 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
             daemon("client.batches.backlog:JOBS_PER_PROCESS")],
         "process crashes during one call": [daemon("client.batches.backlog:CRASHES_MAX")],
         "depth of nested calls in a busy pool": [daemon("agents.pool.consumer:NESTING_MAX")],
+        "exit of an extra process for nested calls, once its futures are done": [
+            daemon("agents.pool.child:EXIT_TIMEOUT_S")
+        ],
         "host failures during one chunk": [daemon("agents.pool.queue:PoolQueue.tries")],
         "lease of a chunk": [daemon("agents.pool.queue:PoolQueue.lease_s")],
         "unresponsive client": [protocol("agents.batches:ABANDONED_AFTER_S")],

@@ -13,6 +13,7 @@ import select
 import signal
 import socket
 import sys
+import threading
 import time
 import weakref
 from collections.abc import Callable
@@ -51,6 +52,12 @@ MAPPINGS_MAX: Final = 128
 IDLE_AFTER_S: Final = 1.0
 GARBAGE_BYTES_MAX: Final = 256 * 1024 * 1024
 """A garbage collection may take 0.1 s. So a busy process waits until it can free this much."""
+
+EXIT_TIMEOUT_S: Final = 5
+"""Enough for `atexit` handlers. A thread that a call has left behind may never end."""
+
+_EXECUTOR_THREADS: Final = ("muster-executor", "muster-map")
+"""The names of the threads that run while an executor has open calls."""
 
 
 class BlobRequest(msgspec.Struct, frozen=True):
@@ -169,3 +176,16 @@ def main() -> None:
             parent.collect_garbage()
         _spans.flush()  # the parent kills this process once the socket is closed
         connection.shutdown(socket.SHUT_WR)
+    signal.signal(signal.SIGALRM, signal.SIG_DFL)
+    threading.Thread(target=_limit_exit, daemon=True).start()
+
+
+def _limit_exit() -> None:
+    """Python waits for all threads at its exit. Only those of open futures may take any time."""
+    while running := [each for each in threading.enumerate() if _serves_futures(each)]:
+        running[0].join()
+    signal.alarm(EXIT_TIMEOUT_S)
+
+
+def _serves_futures(thread: threading.Thread) -> bool:
+    return thread.name in _EXECUTOR_THREADS and thread.is_alive()

@@ -97,7 +97,8 @@ class Runner:
                 await self._child.stream.receive_some()  # if it has died, it exports nothing
 
     async def retire(self) -> None:
-        """Let an idle process exit as a script does, which waits for its open futures."""
+        """Let an idle process exit as a script does, which waits for its open futures. After
+        them, it has `child.EXIT_TIMEOUT_S`."""
         await self.finish()
         if self._child is not None:
             await self._child.has_ended.wait()
