@@ -49,7 +49,7 @@ class Backups(muster.Agent):
             if host not in before:
                 self.plan(0.0, Backups.alert, f"the backup of {host} is missing")
 
-    @muster.action(retries=20)
+    @muster.action(retries=200, backoff=muster.Backoff(first_s=1.0, max_s=3600.0))  # for 8 days
     async def alert(self, text: str) -> None:
         if url := os.environ.get("ALERTS", ""):
             await post(url, text)
