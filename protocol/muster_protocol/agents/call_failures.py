@@ -1,7 +1,7 @@
 """Tells an action's own refusal from the failure of a call that it has made.
 
 Both are a `Refused`. A refusal is an answer, which ends a planned action. A call that has failed
-must not: its queue may only be full, or its agent away, and nobody would learn of the lost work.
+must not end it in silence: its queue may only be full, or its agent away, and the work is not done.
 """
 
 from __future__ import annotations

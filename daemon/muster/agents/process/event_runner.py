@@ -55,10 +55,11 @@ from muster.runtime.directives import (
 )
 from muster.runtime.mailbox import TimerHeap
 from muster_protocol.agents import values
-from muster_protocol.agents.call_failures import is_answer
+from muster_protocol.agents.call_failures import CallFailed, is_answer
 from muster_protocol.agents.link import failure
 from muster_protocol.agents.planned import BACKOFF_MAX_S, Interrupted, PlannedAction
 from muster_protocol.effects import DeadlineReached, Effect
+from muster_protocol.errors import Refused, UsageError
 
 SLOT_RETRY_INTERVAL_S: Final = 0.1
 """How long a planned action waits if too many `async` ones are in flight."""
@@ -303,6 +304,10 @@ class EventRunner:
         handles_failures = type(self._agent).handle_failure is not Agent.handle_failure
         if error is None and (has_refused or handles_failures or planned.gives_up):
             self._plans.remove(planned.id)
+        elif isinstance(event.error, CallFailed) and planned.tries and not compensates:
+            # Another try could repeat the calls that have succeeded, so an operator decides.
+            last = replace(planned, tries=planned.failures + 1)
+            self._plans.put(last.failed(failure(event.error).why, wall=self._wall()))
         elif event.attempts:
             self._outcome_lost(planned, event.error, now)
         else:  # it has not begun: too many others are in flight
@@ -339,7 +344,7 @@ class EventRunner:
         planned = planned.limited_to(tries_of(self._agent, failed.action))
         if not failed.attempts:  # it has not begun: too many others are in flight
             return planned.again(wall + SLOT_RETRY_INTERVAL_S)
-        is_final = failed.is_last or is_answer(failed.error)
+        is_final = failed.is_last or isinstance(failed.error, Refused | UsageError)
         if is_final or failed.attempts >= planned.tries:
             handler = self._agent.after_failure(failed)
             follow_up = self._plans.draft(handler.action, handler.params, wall)

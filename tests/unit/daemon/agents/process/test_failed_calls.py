@@ -1,10 +1,14 @@
-"""A planned action whose call fails is retried and reported, and not dropped as if it refused."""
+"""A planned action whose call fails waits for an operator, and is not dropped as if it refused."""
 
 import msgspec
 import pytest
 
 import muster
 from muster.testing import Cluster
+from muster_protocol.agents.planned import RETRY, planned_in
+from muster_protocol.agents.state import SAVED_STATES
+from muster_protocol.programs.records import STATES
+from muster_protocol.store.commands import List
 
 
 class Mails(muster.Queue):
@@ -41,12 +45,16 @@ class Shop(muster.Agent):
     def do(self, task):
         """A helper of this name must not disable `plan`."""
 
-    @muster.action(retries=9, backoff=muster.Backoff(first_s=10.0, max_s=10.0))
+    @muster.action(retries=9, retry_on=(muster.Refused,))
     async def mail(self, amount: int) -> None:
         await self.cluster.queue("mails").put(amount)
 
     @muster.action(retries=9, backoff=muster.Backoff(first_s=10.0, max_s=10.0))
     async def pay(self, amount: int) -> None:
+        await self.cluster.agent("bank").call("pay", amount=amount)
+
+    @muster.action
+    async def pay_once(self, amount: int) -> None:
         await self.cluster.agent("bank").call("pay", amount=amount)
 
     @muster.action(retries=9, backoff=muster.Backoff(first_s=10.0, max_s=10.0))
@@ -60,7 +68,12 @@ class Shop(muster.Agent):
     failures = {step: undo}  # noqa: RUF012 (as in the manual)
 
 
-async def test_a_job_is_put_once_its_queue_has_capacity(autojump_clock):
+def planned_of(cluster):
+    [entry] = [e for e in cluster._store.applied.read(List(STATES)).entries if "shop" in e.key]
+    return planned_in("shop", SAVED_STATES.decode(entry.value))
+
+
+async def test_retry_on_puts_a_job_once_its_queue_has_capacity(autojump_clock):
     async with Cluster(Shop, Mails) as cluster:
         mails = cluster.queue("mails")
         await mails.put(0)
@@ -71,18 +84,24 @@ async def test_a_job_is_put_once_its_queue_has_capacity(autojump_clock):
         assert (await mails.view()).counts["waiting"] == 1
 
 
-@pytest.mark.parametrize("name", ["pay", "step"])
-async def test_a_call_is_repeated_once_its_agent_works(name, autojump_clock):
+@pytest.mark.parametrize("name", ["pay", "pay_once"])
+async def test_only_an_operator_repeats_an_action_whose_call_has_failed(name, autojump_clock):
     async with Cluster(Shop, Bank) as cluster:
         await cluster.agent("shop").call(Shop.do_later, name)
         await cluster.advance(1.0)
         await cluster.agent("bank").call(Bank.open)
-        await cluster.advance(30.0)
-        assert (cluster.state("bank").lines, cluster.state("shop").lines) == (["open", "paid"], [])
+        await cluster.kill_host()
+        await cluster.advance(600.0)
+        assert cluster.state("bank").lines == ["open"]
+        [planned] = planned_of(cluster)
+        await cluster.agent("shop").call(RETRY, ids=[planned.id])
+        await cluster.advance(1.0)
+        assert cluster.state("bank").lines == ["open", "paid"]
 
 
-async def test_the_refusal_of_another_agent_ends_a_step_at_once(autojump_clock):
+@pytest.mark.parametrize("amount", [1, 2])
+async def test_a_failed_or_refused_call_ends_a_step_at_once(amount, autojump_clock):
     async with Cluster(Shop, Bank) as cluster:
-        await cluster.agent("shop").call(Shop.do_later, "step", 2)
+        await cluster.agent("shop").call(Shop.do_later, "step", amount)
         await cluster.advance(0.001)
-        assert cluster.state("shop").lines == ["that is too much"]
+        assert len(cluster.state("shop").lines) == 1
