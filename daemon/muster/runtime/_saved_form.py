@@ -14,12 +14,14 @@ built-in iterators, and `_Merge` walks only the parts that differ.
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import dataclasses
 import functools
 import logging
 import math
 import operator
+import sys
 from collections.abc import Callable, Iterable, Mapping, Set, Sized
 from datetime import UTC, datetime, time
 from itertools import chain, compress, repeat
@@ -80,13 +82,22 @@ def _has_hook(kind: Any) -> bool:
     return hasattr(kind, "__post_init__") or hasattr(kind, "__attrs_post_init__")
 
 
-def _are_saved_alike(old: Any, new: Any) -> bool:
+def _are_equal(old: Any, new: Any) -> bool:
     try:
-        first, second = encode(old), encode(new)
-    except ENCODING_ERRORS:
+        return bool(old == new)
+    except ArithmeticError:  # Decimal("sNaN")
         return False
-    decode = msgspec.msgpack.decode
-    return first == second or bool(old == new or decode(first) == decode(second))
+
+
+def _are_saved_alike(old: Any, new: Any) -> bool:
+    if _are_equal(old, new):
+        return True
+    for order in (None, "deterministic"):  # a set may have another order after decoding
+        with contextlib.suppress(*ENCODING_ERRORS):
+            first, second = (msgspec.msgpack.encode(each, order=order) for each in (old, new))
+            if first == second or msgspec.msgpack.decode(first) == msgspec.msgpack.decode(second):
+                return True
+    return False
 
 
 def _with_changes(value: Any, changes: Mapping[int, Any], *, in_place: bool) -> Any:
@@ -105,18 +116,50 @@ def _with_changes(value: Any, changes: Mapping[int, Any], *, in_place: bool) -> 
     return result
 
 
-def _kept_by(agent: Any, known: Set[int]) -> set[int]:
-    """The ids of the containers that the agent's other attributes refer to, as an index does."""
-    seen = {id(agent.state), *known}
-    pending = [*vars(agent).values()]
+def _reachable(roots: Iterable[Any], ends: Set[int]) -> set[int]:
+    """The ids of the containers in these values, except for `ends` and what only they contain."""
+    seen = set[int]()
+    pending = [*roots]
     while pending:
         part = pending.pop()
         kind: Any = type(part)
-        if id(part) not in seen and (read := _reader(kind)) is not None:
+        if not (id(part) in seen or id(part) in ends) and (read := _reader(kind)) is not None:
             seen.add(id(part))
             if not _FLAT.issuperset(map(type, read(part))):
                 pending += read(part)
     return seen
+
+
+class _Owner:
+    """Decides whether a container may be converted in place. Then a reference to it stays valid,
+    as in an index of the agent. But a constant of the program must not change."""
+
+    def __init__(self, agent: Any, known: Set[int]) -> None:
+        """`known`: the ids of the containers that were in the state before this event."""
+        self._agent = agent
+        self._known = known
+
+    def may_change(self, value: Any, *, loses: bool) -> bool:
+        """`loses`: the conversion does more than to turn an int into a float."""
+        kind: Any = type(value)
+        if _is_frozen(kind):
+            return False
+        is_record = bool(_field_names(kind))
+        if id(value) in self._known or (is_record and not loses):
+            return True
+        if loses and not is_record:  # a dict in an attribute is more often a setting than an index
+            return False
+        return id(value) in self._in_attributes and id(value) not in self._constants
+
+    @functools.cached_property
+    def _in_attributes(self) -> set[int]:
+        return _reachable(vars(self._agent).values(), {id(self._agent.state), *self._known})
+
+    @functools.cached_property
+    def _constants(self) -> set[int]:
+        kind = type(self._agent)
+        places = [kind, *filter(None, [sys.modules.get(kind.__module__)])]
+        return _reachable([value for place in places for value in vars(place).values()], set())
 
 
 class _Shape:
@@ -171,13 +214,12 @@ class _Shape:
 class _Merge:
     """Makes a value equal to its saved form, and keeps as many of its objects as possible."""
 
-    def __init__(self, *, own: Callable[[], Set[int]] = set, may_skip: bool = False) -> None:
-        """`own()`: the ids of the agent's own containers. Any other one may be a constant of the
-        program, so it is copied, and not changed, if it would lose something.
-        `may_skip`: all parts support `==`, and none stands in two places."""
+    def __init__(self, owner: _Owner | None = None, *, may_skip: bool = False) -> None:
+        """Without an `owner`, nothing is changed in place. `may_skip`: all parts support `==`, and
+        none stands in two places."""
         self.losses: list[tuple[str, str]] = []
         """Each field that has lost something, with a description."""
-        self._own = functools.cache(own)
+        self._owner = owner
         self._may_skip = may_skip
         self._saved_as: dict[int, Any] = {}
 
@@ -187,7 +229,7 @@ class _Merge:
         if type(old) is not type(new):
             if (kind, type(new)) != (int, float):
                 self._lose(field, f"the type {kind.__name__} is saved as {type(new).__name__}")
-            return new
+            return self._refilled(old, new, field)
         if kind in (datetime, time):
             return self._merged_time(old, new, field)
         if _reader(kind) is None:
@@ -215,7 +257,13 @@ class _Merge:
             keys = [*old], [*new]
             if not isinstance(old, dict):
                 keys = sorted(old, key=repr), sorted(new, key=repr)
+            losses = len(self.losses)
             if self._changes(*keys, field):
+                new = self._refilled(old, new, field)
+                if isinstance(old, dict) and self._may_change(old, losses):
+                    old.clear()
+                    old.update(new)
+                    return old
                 return new
         if isinstance(old, set | frozenset):
             return old
@@ -229,8 +277,24 @@ class _Merge:
         losses = len(self.losses)
         if not (changes := self._changes(olds, news, field, names)):
             return old
-        is_own = not _is_frozen(kind) and (len(self.losses) == losses or id(old) in self._own())
-        return _with_changes(old, changes, in_place=is_own)
+        return _with_changes(old, changes, in_place=self._may_change(old, losses))
+
+    def _may_change(self, old: Any, losses_before: int) -> bool:
+        loses = len(self.losses) > losses_before
+        return self._owner is not None and self._owner.may_change(old, loses=loses)
+
+    def _refilled(self, old: Any, new: Any, field: str) -> Any:
+        """`new`, with the objects of `old` as its items if both are dicts, or both sequences."""
+        if isinstance(old, dict) and type(new) is dict:
+            olds, news = [*old.values()], [*new.values()]
+        elif isinstance(old, list | tuple) and type(new) in (list, tuple):
+            olds, news = [*old], [*new]
+        else:
+            return new
+        if len(olds) != len(news):
+            return new
+        items = dict(enumerate(olds)) | self._changes(olds, news, field)
+        return _with_changes(new, items, in_place=True)
 
     def _changes(
         self, olds: list[Any], news: list[Any], field: str, names: tuple[str, ...] = ()
@@ -240,7 +304,7 @@ class _Merge:
         may_skip = len(olds) > CHUNK_ITEMS and self._may_skip
         for start in range(0, len(olds), CHUNK_ITEMS):
             old, new = olds[start : start + CHUNK_ITEMS], news[start : start + CHUNK_ITEMS]
-            if may_skip and _Shape(old).matches(_Shape(new)) and old == new:
+            if may_skip and _Shape(old).matches(_Shape(new)) and _are_equal(old, new):
                 continue
             for at, pair in enumerate(zip(old, new, strict=True), start):
                 part = self.merged(*pair, f"{field}.{names[at]}" if names else field)
@@ -329,8 +393,8 @@ class SavedForm:
             saved = plain
         reloaded = msgspec.msgpack.decode(saved, type=type(state))
         reloaded_shape = _Shape(reloaded)
-        if not (shape.matches(reloaded_shape) and state == reloaded):
-            merge = _Merge(own=lambda: _kept_by(agent, self._shape.ids), may_skip=not shape.repeats)
+        if not (shape.matches(reloaded_shape) and _are_equal(state, reloaded)):
+            merge = _Merge(_Owner(agent, self._shape.ids), may_skip=not shape.repeats)
             agent.state = merge.merged(state, reloaded, "state")
             _warn(type(state), merge.losses)
             shape = _Shape(agent.state)

@@ -394,3 +394,45 @@ async def test_a_datetime_loses_its_fold_with_the_action(autojump_clock):
     async with AgentHarness(Shop()) as harness:
         await harness.call(Shop.fold)
         assert harness.agent.state.at.fold == 0
+
+
+LIMITS = {"slots": 3}
+
+
+class Book(msgspec.Struct):
+    levels: dict[float, Line] = {}
+    groups: dict[str, list[Line]] = {}
+    limits: dict[str, float] = {}
+    loose: list[Any] = []
+    lines: list[Line] = []
+    odd: Decimal = Decimal(0)
+
+
+class Exchange(muster.Agent):
+    state: Book
+
+    @muster.action
+    def add(self) -> None:
+        self.rates, self.limits, self.first = {"fee": Decimal(1)}, LIMITS, OPENING
+        self.state.loose.append(self.rates)
+        self.state.limits = LIMITS
+        self.state.lines.append(OPENING)
+        self.state.odd = Decimal("sNaN")
+        self.kept = Line(), Line()
+        self.state.levels[100] = self.kept[0]
+        self.state.groups = collections.defaultdict(list, a=[self.kept[1]])
+
+    @muster.action
+    def change(self) -> str:
+        for line in self.kept:
+            line.price = 7.0
+        return repr((self.rates["fee"], LIMITS["slots"], OPENING.due_at.tzname()))
+
+
+async def test_settings_stay_as_they_are_and_items_of_converted_dicts_stay_valid(autojump_clock):
+    async with Cluster(Exchange) as cluster:
+        await cluster.agent("exchange").call(Exchange.add)
+        settings = await cluster.agent("exchange").call(Exchange.change)
+        state = cluster.state("exchange")
+    assert settings == repr((Decimal(1), 3, "Summer"))
+    assert (state.levels[100].price, state.groups["a"][0].price) == (7.0, 7.0)
