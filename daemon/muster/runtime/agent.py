@@ -76,7 +76,7 @@ from muster.runtime.unlisted import unlist as unlist
 from muster_protocol.agents.entries import TooLarge
 from muster_protocol.agents.expiry import checked_expiry_s
 from muster_protocol.agents.method_calls import ACTION_ATTRIBUTE
-from muster_protocol.agents.offset_texts import as_datetimes
+from muster_protocol.agents.offsets import as_datetimes
 from muster_protocol.effects import DeadlineReached, Effect, Notify
 from muster_protocol.errors import LocalError, Refused, UsageError
 from muster_protocol.signals.signal import Router, Signal
@@ -433,9 +433,8 @@ class Agent(Acting):
         """The action that runs when a step has failed, with those parameters that it has."""
         declared = self._wiring.failures[failed.action]
         error = (str(failed.error) or type(failed.error).__name__)[:ERROR_CHARS_MAX]
-        step = self.action(failed.action)
-        params = _passed_on(failed.params, step, to=declared)
-        defaults = _constraints.defaults(step.params)
+        defaults = _constraints.defaults(self.action(failed.action).params)
+        params = _passed_on(failed.params, self.action(failed.action), to=declared)
         given = {**defaults, **params, "error": error, "may_be_done": failed.may_be_done}
         known = {name: given[name] for name in declared.params.__struct_fields__ if name in given}
         return Invoke(declared.name, saved_arguments(self, declared.name, known), failed.call_id)
@@ -748,7 +747,7 @@ def _passed_on(saved: Mapping[str, Any], step: Action, *, to: Action) -> dict[st
     to read a datetime from its text."""
     types = {field.name: field.type for field in msgspec.structs.fields(to.params)}
     return dict(saved) | {
-        field.name: as_datetimes(saved[field.name], field.type)
+        field.name: as_datetimes(saved[field.name])
         for field in msgspec.structs.fields(step.params)
         if field.name in saved and types.get(field.name, field.type) != field.type
     }

@@ -23,7 +23,7 @@ import msgspec
 from msgspec.msgpack import decode
 
 from muster.runtime import _constraints
-from muster_protocol.agents import offset_texts, offsets, unknown_fields
+from muster_protocol.agents import offsets, unknown_fields
 from muster_protocol.agents.entries import BULK_MAX, Entries, TooLarge
 from muster_protocol.base.wire.framing import encode, encoded
 from muster_protocol.errors import Refused, UsageError
@@ -43,14 +43,6 @@ class UnreadableEntry(msgspec.ValidationError):
     """A saved entry does not fit the `entry_schema` of this version."""
 
     key = ""
-
-
-class _DoesNotFit(Exception):
-    """`migrate_entry` has returned a value of another type. `data`: that value, encoded."""
-
-    def __init__(self, data: bytes) -> None:
-        super().__init__()
-        self.data = data
 
 
 class AgentEntries(MutableMapping[str, Any]):
@@ -136,21 +128,10 @@ class AgentEntries(MutableMapping[str, Any]):
         if self.migrate is None or not self._needs_migration(stored):
             return stored
         try:
-            return offset_texts.migrated(stored, self.kind, self._converted)
-        except _DoesNotFit as error:
-            return error.data  # decoding it names the field
+            migrated = self.migrate(offsets.as_datetimes(decode(stored)))
+            return encoded(offsets.as_text(migrated, self.kind), "its result")
         except Exception as error:  # a KeyError of the user's code would look like a missing entry
             raise Refused("failed", f"migrate_entry of the entry {key}: {error!r}") from error
-
-    def _converted(self, old: Any) -> bytes:
-        """The result of `migrate`, encoded. Errors: _DoesNotFit, and any of the user's code."""
-        assert self.migrate is not None
-        data = encoded(offsets.as_text(self.migrate(old), self.kind), "its result")
-        try:
-            self._decoder.decode(data)
-        except msgspec.ValidationError as error:
-            raise _DoesNotFit(data) from error
-        return data
 
     def convert_after(self, after: str) -> str | None:
         """Store the next entries as `migrate` converts them, as many as one event may change.

@@ -2,7 +2,8 @@
 
 MessagePack's timestamp has no offset, so 1 March at 08:00+09:00 would come back as 28 February.
 Where the annotation says `datetime`, every release also reads RFC 3339 text, with its offset. So
-such a value is saved as text.
+such a value is saved as text. It has nine decimals, of which the last three are zeros. Python
+writes no string like that, so code without the type, such as `migrate`, can get the datetime back.
 
 A timestamp stays in three places. In `Any`, the text would come back as a string. As the key of a
 dict, earlier releases would take it for an unknown field. And RFC 3339 has no offset with seconds.
@@ -10,11 +11,13 @@ dict, earlier releases would take it for an unknown field. And RFC 3339 has no o
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import functools
+import re
 from collections.abc import Callable
 from datetime import datetime
-from typing import Any, get_origin
+from typing import Any, Final, get_origin
 
 import msgspec
 from msgspec import inspect
@@ -24,11 +27,25 @@ from muster_protocol.agents.values import walk
 
 Convert = Callable[[Any], Any]
 
+_TEXT: Final = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}000[+-]\d\d:\d\d", re.ASCII)
+
 
 def as_text(value: Any, kind: Any) -> Any:
     """The value of this type for the encoder, with text in place of each datetime that has an
     offset. The original stays unchanged. A part that does not fit the type is left as it is."""
     return _converter_of(kind)(value)
+
+
+def as_datetimes(value: Any) -> Any:
+    """The reverse of `as_text`, for a value that was decoded without its type."""
+    if isinstance(value, dict):
+        return {key: as_datetimes(item) for key, item in value.items()}
+    if isinstance(value, list):
+        return [*map(as_datetimes, value)]
+    if isinstance(value, str) and _TEXT.fullmatch(value):
+        with contextlib.suppress(ValueError):  # such as the month 13
+            return datetime.fromisoformat(value)
+    return value
 
 
 @cached_if_hashable
@@ -69,8 +86,10 @@ def _unchanged(value: Any) -> Any:
 
 def _datetime(value: Any) -> Any:
     offset = value.utcoffset() if type(value) is datetime else None
-    is_text = offset and not (offset.seconds % 60 or offset.microseconds)
-    return msgspec.to_builtins(value) if is_text else value
+    if not offset or offset.seconds % 60 or offset.microseconds:
+        return value
+    text = value.isoformat(timespec="microseconds")
+    return f"{text[:-6]}000{text[-6:]}"
 
 
 def _union(members: list[Convert], value: Any) -> Any:

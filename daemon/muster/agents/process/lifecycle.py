@@ -65,7 +65,7 @@ from muster_protocol.agents.link import (
     StateSaved,
     ToAgent,
 )
-from muster_protocol.agents.offset_texts import migrated
+from muster_protocol.agents.offsets import as_datetimes
 from muster_protocol.agents.ownership import (
     ALONE_AFTER_S,
     Alone,
@@ -558,15 +558,13 @@ def restored(saved: SavedState, agent: Agent) -> Any:
     `Agent.migrate` converts it first. Errors: StateDoesNotFit."""
     if not saved.state:
         return agent.state
-
-    def migrate(old: Any) -> Any:
-        state, reason = _converted(call_plain(agent.migrate, old), agent)
-        if reason:
-            raise StateDoesNotFit(f"{reason}: convert the saved state in `migrate`")
-        return state
-
-    state, reason = _converted(msgspec.msgpack.decode(saved.state), agent)
-    return migrated(saved.state, agent.state_schema, migrate) if reason else state
+    raw = msgspec.msgpack.decode(saved.state)
+    state, reason = _converted(raw, agent)
+    if reason:
+        state, reason = _converted(call_plain(agent.migrate, as_datetimes(raw)), agent)
+    if reason:
+        raise StateDoesNotFit(f"{reason}: convert the saved state in `migrate`")
+    return state
 
 
 def check_planned(saved: SavedState, agent: Agent) -> None:

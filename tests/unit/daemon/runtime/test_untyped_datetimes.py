@@ -1,14 +1,14 @@
 """Code without the type that has saved a datetime gets a datetime, and not its text."""
 
 from datetime import datetime
-from typing import Annotated, Any, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 import pytest
 
 import muster
 from muster.testing import Cluster
-from muster_protocol.agents.offset_texts import as_datetimes
+from muster_protocol.agents.offsets import as_datetimes, as_text
 
 TEXT = "2027-03-01T08:00:00+09:00"
 MARCH = datetime.fromisoformat(TEXT)
@@ -21,53 +21,16 @@ class Pair(NamedTuple):
     note: str
 
 
-class Row(msgspec.Struct, array_like=True, tag=True):
-    at: datetime
-    note: str
-
-
 class Timed(msgspec.Struct, tag=True, rename="upper"):
     at: datetime
 
 
-class Noted(msgspec.Struct, tag=True, rename="upper"):
-    at: str
-
-
 @pytest.mark.parametrize(
-    ("kind", "value", "expected"),
-    [
-        (datetime | None, TEXT, MARCH),
-        (float, TEXT, MARCH),
-        (Annotated[str, msgspec.Meta(title="a")] | None, TEXT, TEXT),
-        (dict[str, Any], {"a": [TEXT]}, {"a": [TEXT]}),
-        (dict[str, set[datetime]], {TEXT: [TEXT]}, {TEXT: [MARCH]}),
-        (list[str], [TEXT], [TEXT]),
-        (tuple[str, datetime], [TEXT] * 3, [TEXT, MARCH, MARCH]),
-        (Pair, [TEXT, TEXT], [MARCH, TEXT]),
-        (Row, ["Row", TEXT, TEXT], ["Row", MARCH, TEXT]),
-        (Timed | Noted, {"type": "Timed", "AT": TEXT}, {"type": "Timed", "AT": MARCH}),
-        (Timed | Noted, {"type": "Noted", "AT": TEXT}, {"type": "Noted", "AT": TEXT}),
-        (Noted, {"gone": [{"at": TEXT}]}, {"gone": [{"at": MARCH}]}),
-    ],
+    "text", [TEXT, "2027-03-01T08:00:00.123000+09:00", "2027-13-01T08:00:00.000000000+09:00"]
 )
-def test_text_becomes_a_datetime_where_the_type_allows_no_string(kind, value, expected):
-    assert as_datetimes(value, kind) == expected
-
-
-@pytest.mark.parametrize(
-    "text",
-    [
-        "2027-03-01T08:00:00+00:00",
-        "2027-03-01T08:00:00Z",
-        "2027-03-01T08:00:00",
-        "2027-03-01 08:00:00+09:00",
-        "2027-03-01T08:00:00.000000+09:00",
-        "2027-13-01T08:00:00+09:00",
-    ],
-)
-def test_text_stays_if_no_datetime_is_saved_like_it(text):
-    assert as_datetimes(text, float) == text
+def test_a_string_of_the_program_stays_a_string(text):
+    saved = as_text({"at": [MARCH], "note": [text]}, dict[str, list[datetime]])
+    assert repr(as_datetimes(saved)) == repr({"at": [MARCH], "note": [text]})
 
 
 def saving(kind, value):
@@ -115,6 +78,7 @@ def migrating(name, kind, convert):
         (MARCH, "renamed", datetime, lambda due: due),
         (TEXT, "renamed", datetime, datetime.fromisoformat),
         (TEXT, "renamed", str, lambda due: due),
+        (MARCH, "day", str, lambda due: due.strftime("%d.%m.%Y")),
     ],
 )
 async def test_a_migration_gets_the_type_that_was_saved(old, name, kind, convert, autojump_clock):
@@ -122,13 +86,6 @@ async def test_a_migration_gets_the_type_that_was_saved(old, name, kind, convert
         await cluster.agent("a").call("save")
         await cluster.replace(a=migrating(name, kind, convert))
         assert await cluster.agent("a").call("show") == [f"{convert(old)} {TEXT} {MARCH}"] * 2
-
-
-async def test_a_migration_that_fails_twice_reports_its_first_error(autojump_clock):
-    async with Cluster(a=saving(datetime, MARCH)) as cluster:
-        await cluster.agent("a").call("save")
-        with pytest.raises(AttributeError, match=r"datetime.* has no attribute 'typo'"):
-            await cluster.replace(a=migrating("due_s", float, lambda due: due.typo))
 
 
 @pytest.mark.parametrize("is_killed", [False, True])
