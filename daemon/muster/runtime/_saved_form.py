@@ -134,10 +134,12 @@ class _Owner:
     """Decides whether a container may be converted in place. Then a reference to it stays valid,
     as in an index of the agent. But a constant of the program must not change."""
 
-    def __init__(self, agent: Any, known: Set[int]) -> None:
-        """`known`: the ids of the containers that were in the state before this event."""
+    def __init__(self, agent: Any, known: Set[int], attributes: Mapping[str, int]) -> None:
+        """`known`: the ids of the containers that were in the state before this event.
+        `attributes`: the ids of the agent's attributes then."""
         self._agent = agent
         self._known = known
+        self._before = attributes
 
     def may_change(self, value: Any, *, loses: bool) -> bool:
         """`loses`: the conversion does more than to turn an int into a float."""
@@ -147,9 +149,15 @@ class _Owner:
         is_record = bool(_field_names(kind))
         if id(value) in self._known or (is_record and not loses):
             return True
-        if loses and not is_record:  # a dict in an attribute is more often a setting than an index
-            return False
-        return id(value) in self._in_attributes and id(value) not in self._constants
+        # A dict or a list in an older attribute is more often a setting than part of an index.
+        kept = self._in_new_attributes if loses and not is_record else self._in_attributes
+        return id(value) in kept and id(value) not in self._constants
+
+    @functools.cached_property
+    def _in_new_attributes(self) -> set[int]:
+        attributes = vars(self._agent).items()
+        new = [value for name, value in attributes if self._before.get(name) != id(value)]
+        return _reachable(new, {id(self._agent.state), *self._known})
 
     @functools.cached_property
     def _in_attributes(self) -> set[int]:
@@ -286,7 +294,14 @@ class _Merge:
     def _refilled(self, old: Any, new: Any, field: str) -> Any:
         """`new`, with the objects of `old` as its items if both are dicts, or both sequences."""
         if isinstance(old, dict) and type(new) is dict:
-            olds, news = [*old.values()], [*new.values()]
+            # A subclass may iterate in another order than the encoder does.
+            if old.keys() == new.keys():
+                olds = [old[key] for key in new]
+            elif [*old] == [*dict.keys(old)]:
+                olds = [*old.values()]
+            else:
+                return new
+            news = [*new.values()]
         elif isinstance(old, list | tuple) and type(new) in (list, tuple):
             olds, news = [*old], [*new]
         else:
@@ -373,12 +388,15 @@ class SavedForm:
         self._shape = _Shape(None)
         self._saved = b""
         """The last result of `settle`, for a state with this plain encoding and this shape."""
+        self._attributes: dict[str, int] = {}
 
     def settle(self, agent: Any, bytes_max: float = math.inf) -> bytes:
         """Change the agent's state into its saved form, and return that, encoded. Offsets are kept
         only within `bytes_max`. Errors: CannotEncode, ValidationError, and any of the state's own
         code."""
         state = agent.state
+        attributes = self._attributes
+        self._attributes = {name: id(value) for name, value in vars(agent).items()}
         try:
             plain = encode(state)
         except ENCODING_ERRORS:
@@ -394,7 +412,7 @@ class SavedForm:
         reloaded = msgspec.msgpack.decode(saved, type=type(state))
         reloaded_shape = _Shape(reloaded)
         if not (shape.matches(reloaded_shape) and _are_equal(state, reloaded)):
-            merge = _Merge(_Owner(agent, self._shape.ids), may_skip=not shape.repeats)
+            merge = _Merge(_Owner(agent, self._shape.ids, attributes), may_skip=not shape.repeats)
             agent.state = merge.merged(state, reloaded, "state")
             _warn(type(state), merge.losses)
             shape = _Shape(agent.state)

@@ -411,9 +411,20 @@ class Book(msgspec.Struct):
 class Exchange(muster.Agent):
     state: Book
 
+    def __init__(self):
+        super().__init__()
+        self.rates = {"fee": Decimal(1)}
+
+    @muster.action
+    def reorder(self) -> None:
+        self.state.limits = collections.OrderedDict(a=1.0, b=2.0, c=3.0)
+        self.state.limits.move_to_end("a")
+
     @muster.action
     def add(self) -> None:
-        self.rates, self.limits, self.first = {"fee": Decimal(1)}, LIMITS, OPENING
+        self.limits, self.first = LIMITS, OPENING
+        self.newest = {"at": (1, 2)}
+        self.state.loose.append(self.newest)
         self.state.loose.append(self.rates)
         self.state.limits = LIMITS
         self.state.lines.append(OPENING)
@@ -424,6 +435,7 @@ class Exchange(muster.Agent):
 
     @muster.action
     def change(self) -> str:
+        self.newest["seen"] = True
         for line in self.kept:
             line.price = 7.0
         return repr((self.rates["fee"], LIMITS["slots"], OPENING.due_at.tzname()))
@@ -436,3 +448,10 @@ async def test_settings_stay_as_they_are_and_items_of_converted_dicts_stay_valid
         state = cluster.state("exchange")
     assert settings == repr((Decimal(1), 3, "Summer"))
     assert (state.levels[100].price, state.groups["a"][0].price) == (7.0, 7.0)
+    assert state.loose[0] == {"at": [1, 2], "seen": True}
+
+
+async def test_the_values_of_a_reordered_dict_stay_with_their_keys(autojump_clock):
+    async with Cluster(Exchange) as cluster:
+        await cluster.agent("exchange").call(Exchange.reorder)
+        assert cluster.state("exchange").limits == {"a": 1.0, "b": 2.0, "c": 3.0}
