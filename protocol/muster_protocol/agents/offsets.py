@@ -2,8 +2,8 @@
 
 MessagePack's timestamp has no offset, so 1 March at 08:00+09:00 would come back as 28 February.
 Where the annotation says `datetime`, every release also reads RFC 3339 text, with its offset. So
-such a value is saved as text. It has nine decimals, of which the last three are zeros. Python
-writes no string like that, so code without the type, such as `migrate`, can get the datetime back.
+such a value is saved as text. It has twelve decimals, of which the last six are zeros. No clock
+writes such a string, so code without the type, such as `migrate`, can get the datetime back.
 
 A timestamp stays in three places. In `Any`, the text would come back as a string. As the key of a
 dict, earlier releases would take it for an unknown field. And RFC 3339 has no offset with seconds.
@@ -27,7 +27,7 @@ from muster_protocol.agents.values import walk
 
 Convert = Callable[[Any], Any]
 
-_TEXT: Final = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}000[+-]\d\d:\d\d", re.ASCII)
+_TEXT: Final = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}0{6}[+-]\d\d:\d\d", re.ASCII)
 
 
 def as_text(value: Any, kind: Any) -> Any:
@@ -38,13 +38,22 @@ def as_text(value: Any, kind: Any) -> Any:
 
 def as_datetimes(value: Any) -> Any:
     """The reverse of `as_text`, for a value that was decoded without its type."""
+    return _with_times(value, _unchanged)
+
+
+def as_shown(value: Any) -> Any:
+    """Such a value with ordinary text for its datetimes, which every parser of RFC 3339 reads."""
+    return _with_times(value, datetime.isoformat)
+
+
+def _with_times(value: Any, convert: Convert) -> Any:
     if isinstance(value, dict):
-        return {key: as_datetimes(item) for key, item in value.items()}
+        return {key: _with_times(item, convert) for key, item in value.items()}
     if isinstance(value, list):
-        return [*map(as_datetimes, value)]
+        return [_with_times(item, convert) for item in value]
     if isinstance(value, str) and _TEXT.fullmatch(value):
         with contextlib.suppress(ValueError):  # such as the month 13
-            return datetime.fromisoformat(value)
+            return convert(datetime.fromisoformat(value))
     return value
 
 
@@ -89,7 +98,7 @@ def _datetime(value: Any) -> Any:
     if not offset or offset.seconds % 60 or offset.microseconds:
         return value
     text = value.isoformat(timespec="microseconds")
-    return f"{text[:-6]}000{text[-6:]}"
+    return f"{text[:-6]}000000{text[-6:]}"
 
 
 def _union(members: list[Convert], value: Any) -> Any:

@@ -23,6 +23,7 @@ from muster.control.requests import Caller, Handlers
 from muster.store.handlers.stored_records import StoredRecords, require_feature
 from muster_protocol.agents import link
 from muster_protocol.agents.entries import PURGE_MARKER
+from muster_protocol.agents.offsets import as_shown
 from muster_protocol.agents.planned import RESET, PlannedAction, planned_in, without
 from muster_protocol.agents.state import APARTS, SAVED_STATES, STATE_BYTES_MAX, SavedState
 from muster_protocol.base import features
@@ -125,11 +126,12 @@ class StateHandlers(Handlers[AgentHandlerContext]):
         waiting = [each for each in planned if not (each.has_begun or each.is_used_up)]
         return p.StateResult(
             name=params.name,
-            state=msgspec.msgpack.decode(saved.state) if saved.state else {},
+            state=as_shown(msgspec.msgpack.decode(saved.state)) if saved.state else {},
             wall=entry.wall,
             size=_size(saved),
             size_max=STATE_BYTES_MAX,
-            timers=schedules + [(t.due_wall, t.timer.action, t.timer.params) for t in waiting],
+            timers=schedules
+            + [(t.due_wall, t.timer.action, as_shown(t.timer.params)) for t in waiting],
             apart=_apart_state(apart.value) if apart is not None else None,
             planned=[_planned_row(each) for each in planned],
             entries=len(entries),
@@ -144,7 +146,9 @@ class StateHandlers(Handlers[AgentHandlerContext]):
         page = await records.execute(List(start + params.prefix, after))
         assert isinstance(page, Done), "a listing always succeeds"
         rows = [
-            p.EntryRow(key=each.key[len(start) :], value=msgspec.msgpack.decode(each.value))
+            p.EntryRow(
+                key=each.key[len(start) :], value=as_shown(msgspec.msgpack.decode(each.value))
+            )
             for each in page.entries
             if each.key != start + PURGE_MARKER
         ]
@@ -238,7 +242,7 @@ def _apart_state(value: bytes) -> p.ApartState:
         until=apart.until_wall,
         is_merged=apart.is_merged,
         why_not=apart.why_not,
-        state=msgspec.msgpack.decode(apart.saved.state),
+        state=as_shown(msgspec.msgpack.decode(apart.saved.state)),
     )
 
 
@@ -249,7 +253,7 @@ def _planned_row(planned: PlannedAction) -> p.PlannedRow:
     return p.PlannedRow(
         id=planned.id,
         action=planned.timer.action,
-        params=planned.timer.params,
+        params=as_shown(planned.timer.params),
         state=state,
         due=planned.due_wall,
         failures=planned.failures,

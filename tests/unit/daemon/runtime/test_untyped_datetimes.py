@@ -8,7 +8,7 @@ import pytest
 
 import muster
 from muster.testing import Cluster
-from muster_protocol.agents.offsets import as_datetimes, as_text
+from muster_protocol.agents.offsets import as_datetimes, as_shown, as_text
 
 TEXT = "2027-03-01T08:00:00+09:00"
 MARCH = datetime.fromisoformat(TEXT)
@@ -26,11 +26,12 @@ class Timed(msgspec.Struct, tag=True, rename="upper"):
 
 
 @pytest.mark.parametrize(
-    "text", [TEXT, "2027-03-01T08:00:00.123000+09:00", "2027-13-01T08:00:00.000000000+09:00"]
+    "text", [TEXT, "2027-03-01T08:00:00.123456000+09:00", "2027-13-01T08:00:00.000000000000+09:00"]
 )
 def test_a_string_of_the_program_stays_a_string(text):
     saved = as_text({"at": [MARCH], "note": [text]}, dict[str, list[datetime]])
     assert repr(as_datetimes(saved)) == repr({"at": [MARCH], "note": [text]})
+    assert as_shown(saved) == {"at": [TEXT], "note": [text]}
 
 
 def saving(kind, value):
