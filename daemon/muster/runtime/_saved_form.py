@@ -25,6 +25,7 @@ import sys
 from collections.abc import Callable, Iterable, Mapping, Set, Sized
 from datetime import UTC, datetime, time
 from itertools import chain, compress, repeat
+from types import ModuleType
 from typing import Any, Final
 
 import msgspec
@@ -100,6 +101,10 @@ def _are_saved_alike(old: Any, new: Any) -> bool:
     return False
 
 
+def _untyped_repr(value: Any) -> str:
+    return repr(msgspec.msgpack.decode(encode(value)))
+
+
 def _with_changes(value: Any, changes: Mapping[int, Any], *, in_place: bool) -> Any:
     """The container or record with these parts, by position. This runs none of its own code."""
     kind: Any = type(value)
@@ -134,9 +139,9 @@ class _Owner:
     """Decides whether a container may be converted in place. Then a reference to it stays valid,
     as in an index of the agent. But a constant of the program must not change."""
 
-    def __init__(self, agent: Any, known: Set[int], attributes: Mapping[str, int]) -> None:
+    def __init__(self, agent: Any, known: Set[int], attributes: Mapping[str, Any]) -> None:
         """`known`: the ids of the containers that were in the state before this event.
-        `attributes`: the ids of the agent's attributes then."""
+        `attributes`: the agent's attributes then."""
         self._agent = agent
         self._known = known
         self._before = attributes
@@ -156,7 +161,7 @@ class _Owner:
     @functools.cached_property
     def _in_new_attributes(self) -> set[int]:
         attributes = vars(self._agent).items()
-        new = [value for name, value in attributes if self._before.get(name) != id(value)]
+        new = [value for name, value in attributes if self._before.get(name) is not value]
         return _reachable(new, {id(self._agent.state), *self._known})
 
     @functools.cached_property
@@ -166,7 +171,9 @@ class _Owner:
     @functools.cached_property
     def _constants(self) -> set[int]:
         kind = type(self._agent)
-        places = [kind, *filter(None, [sys.modules.get(kind.__module__)])]
+        own = [*filter(None, (sys.modules.get(each.__module__) for each in kind.__mro__))]
+        named = [value for module in own for value in vars(module).values()]
+        places = [*kind.__mro__, *own, *(each for each in named if isinstance(each, ModuleType))]
         return _reachable([value for place in places for value in vars(place).values()], set())
 
 
@@ -178,11 +185,12 @@ class _Shape:
         self.levels: list[list[type]] = []
         self.zones: list[Any] = []
         """Those of its datetimes, if any is not UTC; and their `fold`, if any has one."""
-        self._mutable: list[int] = []
+        self._mutable: list[Any] = []
+        """Held, so that no new object gets one of their ids."""
         level = [value]
         while level:
             level = self._below(level)
-        self.ids = set(self._mutable)
+        self.ids = set(map(id, self._mutable))
         """Those of its mutable containers."""
         self.repeats = len(self._mutable) - len(self.ids)
 
@@ -201,7 +209,7 @@ class _Shape:
                 self._note_zones(group)
                 continue
             if not _is_frozen(kind):
-                self._mutable += map(id, group)
+                self._mutable += group
             if read is dict.values:
                 below += chain.from_iterable(group)
             below += chain.from_iterable(map(read, group))
@@ -265,6 +273,11 @@ class _Merge:
             keys = [*old], [*new]
             if not isinstance(old, dict):
                 keys = sorted(old, key=repr), sorted(new, key=repr)
+                if _Shape(keys[0]).ids - {id(keys[0])}:  # a wrong pair would change an item
+                    keys = sorted(old, key=_untyped_repr), sorted(new, key=_untyped_repr)
+                    if not all(map(_are_saved_alike, *keys)):
+                        self._lose(field, "the items of a set are saved as copies")
+                        return new
             losses = len(self.losses)
             if self._changes(*keys, field):
                 new = self._refilled(old, new, field)
@@ -383,12 +396,13 @@ def copy_of(state: Any) -> Any:
 class SavedForm:
     """Gives the state of one agent its saved form."""
 
-    def __init__(self) -> None:
+    def __init__(self, attributes: Mapping[str, Any] | None = None) -> None:
+        """`attributes`: those of the agent before its next event."""
         self._plain = b""
         self._shape = _Shape(None)
         self._saved = b""
         """The last result of `settle`, for a state with this plain encoding and this shape."""
-        self._attributes: dict[str, int] = {}
+        self._attributes = dict(attributes or {})
 
     def settle(self, agent: Any, bytes_max: float = math.inf) -> bytes:
         """Change the agent's state into its saved form, and return that, encoded. Offsets are kept
@@ -396,13 +410,14 @@ class SavedForm:
         code."""
         state = agent.state
         attributes = self._attributes
-        self._attributes = {name: id(value) for name, value in vars(agent).items()}
+        self._attributes = {name: each for name, each in vars(agent).items() if each is not self}
         try:
             plain = encode(state)
         except ENCODING_ERRORS:
             plain = encoded(state, "the state")  # its error names the place
         shape = _Shape(state)
         if plain == self._plain and shape.matches(self._shape) and len(self._saved) <= bytes_max:
+            self._shape = shape  # an equal container may have replaced an older one
             return self._saved
         if len(shape.levels) > DEPTH_MAX:
             check_depth(state, "the state")

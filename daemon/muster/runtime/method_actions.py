@@ -309,7 +309,8 @@ def _as_effectful(method: Callable[..., Any], action: Action) -> Callable[..., A
         except TooLarge as error:  # it fails like a turn whose end cannot be saved
             return TurnResult(None, b"", {}, (), too_large=error)
         try:
-            after = SavedForm().settle_if_valid(agent)  # the end of the turn checks its type
+            form = SavedForm(vars(context.instance))
+            after = form.settle_if_valid(agent)  # the end of the turn checks its type
         except CannotEncode as error:  # a mistake of the agent, not of its caller
             raise SerializationError(f"action {method.__name__}: {error}") from None
         changed = entries.encoded

@@ -455,3 +455,59 @@ async def test_the_values_of_a_reordered_dict_stay_with_their_keys(autojump_cloc
     async with Cluster(Exchange) as cluster:
         await cluster.agent("exchange").call(Exchange.reorder)
         assert cluster.state("exchange").limits == {"a": 1.0, "b": 2.0, "c": 3.0}
+
+
+@dataclasses.dataclass(eq=False)
+class Item:
+    price: Any
+    name: str
+
+
+class Shelf(msgspec.Struct):
+    items: set[Item] = set()
+    loose: dict[str, Any] = {}
+
+
+class Store(muster.Agent):
+    state: Shelf
+
+    def __init__(self):
+        super().__init__()
+        self.settings = {"fee": Decimal(1)}
+
+    @muster.action
+    def stock(self) -> None:
+        self.state.items = {Item(Decimal("9.50"), "book"), Item(3, "pen")}
+
+    @muster.action
+    def reset(self) -> None:
+        self.kept = self.state.loose = {}
+
+    @muster.action
+    def note(self, name: str) -> None:
+        self.kept[name] = (1, 2)
+
+    @muster.action(exclusive=True)
+    async def use_settings(self) -> None:
+        self.state.loose = self.settings
+
+
+async def test_the_items_of_a_set_keep_their_own_values(autojump_clock):
+    async with AgentHarness(Store()) as harness:
+        await harness.call(Store.stock)
+        prices = {item.name: item.price for item in harness.agent.state.items}
+    assert prices == {"book": "9.50", "pen": 3}
+
+
+async def test_a_dict_that_has_replaced_an_equal_one_belongs_to_the_state(autojump_clock):
+    async with Cluster(Store) as cluster:
+        await cluster.agent("store").call(Store.reset)
+        for name in "ab":
+            await cluster.agent("store").call(Store.note, name)
+        assert cluster.state("store").loose == {"a": [1, 2], "b": [1, 2]}
+
+
+async def test_a_turn_does_not_convert_the_settings_of_its_agent(autojump_clock):
+    async with AgentHarness(Store()) as harness:
+        await harness.call(Store.use_settings)
+        assert harness.agent.settings == {"fee": Decimal(1)}
