@@ -21,6 +21,7 @@ import functools
 import logging
 import math
 import operator
+import re
 import sys
 from collections.abc import Callable, Iterable, Mapping, Set, Sized
 from datetime import UTC, datetime, time
@@ -101,8 +102,10 @@ def _are_saved_alike(old: Any, new: Any) -> bool:
     return False
 
 
-def _untyped_repr(value: Any) -> str:
-    return repr(msgspec.msgpack.decode(encode(value)))
+def _untyped_repr(value: Any) -> tuple[str, str]:
+    """A sort key that the conversion keeps. Only a tie tells 1 from 1.0."""
+    text = repr(msgspec.msgpack.decode(encode(value)))
+    return re.sub(r"\.0\b", "", text), text
 
 
 def _with_changes(value: Any, changes: Mapping[int, Any], *, in_place: bool) -> Any:
@@ -121,18 +124,24 @@ def _with_changes(value: Any, changes: Mapping[int, Any], *, in_place: bool) -> 
     return result
 
 
-def _reachable(roots: Iterable[Any], ends: Set[int]) -> set[int]:
-    """The ids of the containers in these values, except for `ends` and what only they contain."""
-    seen = set[int]()
+def _reachable(roots: Iterable[Any], ends: Set[int]) -> dict[int, Any]:
+    """The containers in these values, by id, except for `ends` and what only they contain."""
+    seen: dict[int, Any] = {}
     pending = [*roots]
     while pending:
         part = pending.pop()
         kind: Any = type(part)
         if not (id(part) in seen or id(part) in ends) and (read := _reader(kind)) is not None:
-            seen.add(id(part))
+            seen[id(part)] = part
             if not _FLAT.issuperset(map(type, read(part))):
                 pending += read(part)
     return seen
+
+
+@functools.cache
+def _constants_of(module: ModuleType) -> dict[int, Any]:
+    """Those of an imported module. It may hold much data, so it is searched only once."""
+    return _reachable(vars(module).values(), set())
 
 
 class _Owner:
@@ -156,25 +165,26 @@ class _Owner:
             return True
         # A dict or a list in an older attribute is more often a setting than part of an index.
         kept = self._in_new_attributes if loses and not is_record else self._in_attributes
-        return id(value) in kept and id(value) not in self._constants
+        return id(value) in kept and not any(id(value) in each for each in self._constants)
 
     @functools.cached_property
-    def _in_new_attributes(self) -> set[int]:
+    def _in_new_attributes(self) -> dict[int, Any]:
         attributes = vars(self._agent).items()
         new = [value for name, value in attributes if self._before.get(name) is not value]
         return _reachable(new, {id(self._agent.state), *self._known})
 
     @functools.cached_property
-    def _in_attributes(self) -> set[int]:
+    def _in_attributes(self) -> dict[int, Any]:
         return _reachable(vars(self._agent).values(), {id(self._agent.state), *self._known})
 
     @functools.cached_property
-    def _constants(self) -> set[int]:
+    def _constants(self) -> list[dict[int, Any]]:
         kind = type(self._agent)
         own = [*filter(None, (sys.modules.get(each.__module__) for each in kind.__mro__))]
         named = [value for module in own for value in vars(module).values()]
-        places = [*kind.__mro__, *own, *(each for each in named if isinstance(each, ModuleType))]
-        return _reachable([value for place in places for value in vars(place).values()], set())
+        imported = {each for each in named if isinstance(each, ModuleType)}
+        named += (value for each in kind.__mro__ for value in vars(each).values())
+        return [_reachable(named, set()), *map(_constants_of, imported)]
 
 
 class _Shape:

@@ -511,3 +511,35 @@ async def test_a_turn_does_not_convert_the_settings_of_its_agent(autojump_clock)
     async with AgentHarness(Store()) as harness:
         await harness.call(Store.use_settings)
         assert harness.agent.settings == {"fee": Decimal(1)}
+
+
+@dataclasses.dataclass(eq=False)
+class Task:
+    hours: float
+    name: str
+    is_done: bool = False
+
+
+class Tasks(msgspec.Struct):
+    open: set[Task] = set()
+
+
+class Planner(muster.Agent):
+    state: Tasks
+
+    @muster.action
+    def add(self, name: str) -> None:
+        self.index = getattr(self, "index", {}) | {name: Task(1, name)}
+        self.state.open.add(self.index[name])
+
+    @muster.action
+    def finish(self, name: str) -> None:
+        self.index[name].is_done = True
+
+
+async def test_an_int_in_a_float_field_detaches_no_item_of_a_set(autojump_clock):
+    async with Cluster(Planner) as cluster:
+        for name in "abc":
+            await cluster.agent("planner").call(Planner.add, name)
+        await cluster.agent("planner").call(Planner.finish, "a")
+        assert [task.name for task in cluster.state("planner").open if task.is_done] == ["a"]
