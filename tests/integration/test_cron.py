@@ -48,7 +48,7 @@ with open({log!r}, "a") as log:
     log.write(ascii(record) + "\\n")
 """
 
-ADDED = ("USER", "PYTHONUNBUFFERED", "MUSTER_PROGRAM", "MUSTER_NODE")
+ADDED = ("USER", "PYTHONUNBUFFERED", "MUSTER_PROGRAM", "MUSTER_NODE", "MUSTER_HOST_ADDRESS")
 """By muster, as docs/reference/cron-equivalents.md says."""
 
 VARIABLES = [

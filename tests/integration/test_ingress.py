@@ -257,7 +257,7 @@ def test_a_route_reaches_only_its_site_and_no_write_is_repeated(make_cluster, tm
     assert sites.ledger.read_text().count("/drop4") <= 2
     assert sites.request("shop.test", path="/invalid") == 502
     # HAProxy may close the connection while Caddy still writes, which Caddy answers with 502.
-    assert sites.request("shop.test", Cookie="x" * 70_000) in (400, 502)
+    assert sites.request("shop.test", Cookie="x" * 80_000) in (400, 502)
     for note in ("502 for shop.test: the backend's response is not", "400 for a site: the request"):
         wait_for(lambda note=note: note in sites.muster("logs", "ingress"), TIMEOUT_S, note)
     assert "/drop" not in sites.muster("logs", "ingress")
