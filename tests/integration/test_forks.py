@@ -207,3 +207,14 @@ def test_a_forked_greenlet_does_not_renew_the_lock_of_a_dead_parent(node):
                 wait_for(lambda: not cluster.locks("orphaned"), IN_TIME_S, "the child renews it")
         finally:
             os.killpg(parent.pid, signal.SIGKILL)
+
+
+def test_no_thread_of_a_lock_outlives_a_process_under_gevent(node):
+    """The end of the interpreter could crash in it. This handler runs after the library's."""
+    script = """
+import atexit
+atexit.register(lambda: os._exit(len(os.listdir("/proc/self/task")) - 1))
+held = cluster.lock(name)
+held.__enter__()
+"""
+    assert run(node, GEVENT + HEAD + script) == (0, "")

@@ -58,7 +58,7 @@ class Renewal:
         if self._client._target.is_remote:  # under gevent, its tunnels are greenlets
             start_thread(self._run)
         else:
-            start_system_thread(self._run)
+            start_system_thread(self._run, self._has_ended.set)
 
     def discard(self) -> None:
         """End a lease whose opening was interrupted. It holds nothing, so nobody waits for that."""
