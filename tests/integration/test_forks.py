@@ -27,8 +27,12 @@ name = str(os.getpid())
 
 def is_child():
     '''The parent returns only after its child has ended.'''
+    forked, announce = os.pipe()  # gevent misses a child that ends before `fork` has returned
     if pid := os.fork():
+        os.write(announce, b".")
         assert os.waitpid(pid, 0)[1] == 0
+    else:
+        os.read(forked, 1)
     return not pid
 
 def running():
