@@ -109,7 +109,7 @@ if name == str(os.getpid()):
 """,
     "pool": """
 with cluster.executor("pool") as pool:
-    open_call = pool.submit(lambda: time.sleep(1) or "parent")
+    open_call = pool.submit(lambda: time.sleep(1) or "parent")  # it is open at the fork
     if is_child():
         assert [*pool.map(abs, [-1, -2])] == [1, 2]
         pool.cancel_all()
@@ -157,7 +157,7 @@ ORPHAN = """
 with cluster.lock("orphaned"):
     if os.fork():
         os._exit(0)
-    time.sleep(600)
+    time.sleep(600)  # the child lives until the test ends it
 """
 
 

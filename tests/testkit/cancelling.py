@@ -60,7 +60,7 @@ class Canceller:
             if self.how == "asyncio-at-wake" and awaited is not None:
                 awaited.add_done_callback(lambda _: target.cancel())
             else:
-                time.sleep(delay_s)
+                time.sleep(delay_s)  # a reply may arrive meanwhile
                 target.cancel()
 
         async def watched():

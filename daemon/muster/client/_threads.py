@@ -76,7 +76,7 @@ def _end_all(threads: set[_SystemThread]) -> None:
         thread.stop()
     deadline = time.monotonic() + EXIT_TIMEOUT_S
     while time.monotonic() < deadline and not all(thread.has_ended for thread in running):
-        time.sleep(0.001)
+        time.sleep(0.001)  # such a thread cannot be joined
 
 
 def halt_if_forked(pid: int) -> None:
@@ -84,7 +84,7 @@ def halt_if_forked(pid: int) -> None:
     but it has its greenlets. They must not go on with the parent's work. Nor may they end, because
     `threading` has forgotten them, and would print a KeyError."""
     while os.getpid() != pid:
-        time.sleep(86_400)
+        time.sleep(86_400)  # under gevent, the other greenlets run meanwhile
 
 
 def _run(starter: int, work: Callable[..., None], *arguments: object) -> None:

@@ -40,7 +40,7 @@ from muster.client.errors import (
     LeaseLost,  # noqa: F401 (released programs import it from here)
     RequestError,
     Unreachable,
-    error_of,  # noqa: F401 (the same)
+    error_of,  # noqa: F401 (released programs import it from here)
 )
 from muster.client.pool import Pool
 from muster.client.settings import target_of

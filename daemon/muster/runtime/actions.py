@@ -170,7 +170,7 @@ OtherAgent = AsyncCalls
 
 
 class OtherAgents:
-    """What `self.cluster` offers: other agents, queues, variables, pools and shared data. Only
+    """`self.cluster` offers other agents, queues, variables, pools and shared data. Only
     `async` actions can use it, because only they can wait for a reply."""
 
     def agent(

@@ -56,7 +56,7 @@ class Lock(msgspec.Struct, frozen=True):
 
 
 class AsyncLeaseClient(AsyncTransport, Protocol):
-    """What a lease needs from its client."""
+    """The methods of a client that a lease uses."""
 
     def lock(
         self, name: str, *, places: int, value: str, timeout_s: float | None

@@ -50,7 +50,7 @@ def data_in(states, entries):
 
 
 async def restored_alone(slices, monkeypatch, tmp_path):
-    """What `muster restore --only` sends."""
+    """The data that `muster restore --only` sends."""
     sent = {"states": {}, "entries": {}}
 
     def restore_states(_name, *, backup, states, entries):
@@ -70,7 +70,7 @@ async def restored_alone(slices, monkeypatch, tmp_path):
 
 
 async def restored_with_the_cluster(slices, _monkeypatch, _tmp_path):
-    """What a restored store has when the class starts."""
+    """The data of a restored store when the class starts."""
     registry = Registry.restore(slices, None)
     registry.skip_revisions(1_000_000)
 

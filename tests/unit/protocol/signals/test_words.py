@@ -1,4 +1,4 @@
-"""What listeners get of the words that were typed for a signal."""
+"""Listeners get the words that were typed for a signal as JSON values or as text."""
 
 from __future__ import annotations
 

@@ -57,7 +57,7 @@ class Lock(msgspec.Struct, frozen=True):
 
 
 class LeaseClient(Transport, Protocol):
-    """What a lease needs from its client."""
+    """The methods of a client that a lease uses."""
 
     def lock(
         self, name: str, *, places: int, value: str, timeout_s: float | None

@@ -19,7 +19,7 @@ DAY = 86_400.0
 SLOWLY = muster.Backoff(first_s=100.0, max_s=1_000.0)
 
 errors = []
-"""What the next attempts raise."""
+"""The next attempts raise these."""
 attempts = []
 
 
