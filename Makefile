@@ -117,9 +117,14 @@ nemesis: $(TEST_PACKAGES) ## random faults on real daemons (root): FOR=10m SEED=
 	@$(WITH_TESTKIT) -m nemesis $(call option,--for,FOR) $(call option,--seed,SEED) \
 		$(if $(ONLY),--only "$(ONLY)") $(call option,--failover,FAILOVER)
 
+# $(call on_hosts,tests/systemd,journey api) runs these two files, or without names the whole folder.
+on_hosts = $(TOOLS) FAIL_ON_SKIP=1 exec $(PYTEST) $(if $2,$(patsubst %,$1/test_%.py,$2),$1) \
+	$(if $(filter-out 0 1,$(FULL)),$(error FULL is 1 for the long forms, or 0)) \
+	$(if $(filter 1,$(FULL)),--soak) --verbose --verbose --tb=short $(ARGS)
+
 acceptance: $(SLOW_PACKAGES) ## real workloads under faults (root): NAME=data FULL=1
 	@$(call accept,NAME ARGS FULL)
-	@$(WITH_TESTKIT) -m acceptance "$(NAME)" "$(FULL)" $(ARGS)
+	@$(call on_hosts,tests/acceptance,$(NAME))
 
 check-change: $(TEST_PACKAGES) ## what CI runs for this change (root): ARGS=--list
 	@$(call accept,ARGS)$(if $(filter VENV,$(given)),$(error the checks use only .venv))
@@ -129,13 +134,13 @@ check-release: $(TEST_PACKAGES) ## every check; continues after Ctrl-C (root): A
 	@$(call accept,ARGS)$(if $(filter VENV,$(given)),$(error the checks use only .venv))
 	@$(WITH_TESTKIT) -m checks release $(ARGS)
 
-test-systemd: $(TEST_PACKAGES)
-	@$(call accept,ONLY)
-	@$(WITH_TESTKIT) -m systemd $(call option,--only,ONLY)
+test-systemd: $(SLOW_PACKAGES)
+	@$(call accept,ONLY ARGS FULL)
+	@$(call on_hosts,tests/systemd,$(ONLY))
 
-test-kernel: $(TEST_PACKAGES)
-	@$(call accept,ONLY)
-	@$(WITH_TESTKIT) -m kernel $(call option,--only,ONLY)
+test-kernel: $(SLOW_PACKAGES)
+	@$(call accept,ONLY ARGS FULL)
+	@$(call on_hosts,tests/kernel,$(ONLY))
 
 test-durability: $(TEST_PACKAGES)
 	@$(TOOLS) $(PYTEST) -s tests/integration/test_durability.py tests/simulation/test_crash_states.py

@@ -22,9 +22,9 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Final
 
+from hostkit.network import Lan, can_make_namespaces, lan, nodes_on
 from muster.node.commands.local_cluster import LocalCluster, Settings, ask, wait_for
 from muster_protocol.errors import LocalError
-from testkit.namespaces import Lan, can_make_namespaces, lan, nodes_on
 from testkit.settled import is_whole
 
 SIZE: Final = 3

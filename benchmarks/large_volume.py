@@ -26,6 +26,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+from hostkit.network import can_make_namespaces
 from muster_protocol.errors import LocalError, MusterError
 from support.increments import add_files, image_bytes, measure_increments
 from support.volume_hosts import (
@@ -40,7 +41,6 @@ from support.volume_hosts import (
     received_bytes,
     volume_hosts,
 )
-from testkit.namespaces import can_make_namespaces
 from testkit.recording import Record, add_record_option, recording
 
 PARTS: Final = ("pgbench", "pause", "move", "failback", "increment")

@@ -25,12 +25,12 @@ from typing import Final
 
 import psutil
 
+from hostkit.network import Lan, can_make_namespaces, cluster_on, lan
 from muster.node.commands.local_cluster import LocalCluster, LocalNode, wait_for
 from muster_protocol.errors import MusterError
 from muster_protocol.store.commands import Condition, Put
 from muster_protocol.store.leases import LEASES
 from programs import PROGRAM, Diary
-from testkit.namespaces import Lan, can_make_namespaces, cluster_on, lan
 from testkit.settled import is_whole
 
 SIZE: Final = 3

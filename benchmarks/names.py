@@ -38,12 +38,12 @@ import dns.rdatatype
 import msgspec
 import trio
 
+from hostkit.network import can_make_namespaces
 from muster.node.commands.local_cluster import LocalNode, wait_for
 from muster_protocol.control.programs import Declared, DeclaredTask
 from muster_protocol.errors import MusterError
 from programs import RECOVERY_TIMEOUT_S, Bench, hosts, running, settle
 from testkit import resolvers
-from testkit.namespaces import can_make_namespaces
 
 NAME: Final = "web"
 PORT: Final = 8000

@@ -29,11 +29,11 @@ from typing import Final
 
 import psutil
 
+from hostkit.network import Lan, can_make_namespaces, cluster_on, lan
 from muster.node.commands.local_cluster import LocalCluster, LocalNode, ask, wait_for
 from muster_protocol.control.programs import Declared, DeclaredTask, InstanceRow, ProgramsResult
 from muster_protocol.errors import MusterError
 from testkit.hosts import LanHost
-from testkit.namespaces import Lan, can_make_namespaces, cluster_on, lan
 from testkit.recording import Record, add_record_option, recording
 from testkit.settled import SETTLE_S, is_whole
 

@@ -13,10 +13,10 @@ import time
 from pathlib import Path
 from typing import Final
 
+from hostkit.network import can_make_namespaces
 from muster.node.commands.local_cluster import wait_for
 from muster_protocol.errors import MusterError
 from support.turns import compiled_release
-from testkit.namespaces import can_make_namespaces
 from testkit.recording import Record, add_record_option, recording
 from testkit.takeover import ADDRESS, TIMEOUT_S, TIMEOUTS_S, Site, site
 

@@ -24,10 +24,10 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
 
+from hostkit.network import Lan, can_make_namespaces, ip, lan
 from muster.node.commands.local_cluster import LocalNode, wait_for
 from muster_protocol.errors import LocalError, MusterError
 from support.etcd_cluster import missing
-from testkit.namespaces import Lan, can_make_namespaces, ip, lan
 from testkit.recording import Record, add_record_option, recording
 from testkit.takeover import ADDRESS, CLIENT, TIMEOUT_S, Site, answers, has_address, site
 

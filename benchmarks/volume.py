@@ -23,12 +23,12 @@ from typing import Final
 import psutil
 
 from databases.hosts import DISK, UNDER_SYSTEMD, Host, hosts
+from hostkit.network import can_make_namespaces
 from muster.node.commands.local_cluster import LocalNode, wait_for
 from muster_protocol.control.programs import DataRow, Declared, DeclaredRules, DeclaredTask
 from muster_protocol.errors import MusterError
 from muster_protocol.programs.exchange import LEASE_S
 from muster_protocol.programs.records import LIVE
-from testkit.namespaces import can_make_namespaces
 from testkit.service_manager import Manager
 from testkit.settled import is_whole
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from hostkit.network import Lan, can_make_namespaces, cluster_on, lan
 from muster.node.commands.local_cluster import LocalCluster, LocalNode, wait_for
-from testkit.namespaces import Lan, can_make_namespaces, cluster_on, lan
 
 BANLIST = Path(__file__).with_name("banlist.py")
 BAN_TIMEOUT_S = 60.0

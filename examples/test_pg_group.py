@@ -19,8 +19,8 @@ from pathlib import Path
 
 import pytest
 
+from hostkit.network import Lan, can_make_namespaces, lan, nodes_on
 from muster.node.commands.local_cluster import LocalCluster, wait_for
-from testkit.namespaces import Lan, can_make_namespaces, lan, nodes_on
 
 PROGRAMS = Path("/usr/lib/postgresql/15/bin")
 HOSTS = ("10.77.0.1", "10.77.0.2", "10.77.0.3")

@@ -18,6 +18,8 @@ from pathlib import Path
 from typing import Final
 
 from databases.hosts import UNDER_SYSTEMD
+from hostkit.control_groups import delegated
+from hostkit.network import Lan, lan, nodes_on
 from muster.node.commands.local_cluster import (
     WORKER,
     LocalCluster,
@@ -28,9 +30,7 @@ from muster.node.commands.local_cluster import (
 )
 from muster_protocol.control.programs import DataRow, HostDataRow
 from muster_protocol.errors import LocalError
-from testkit.control_groups import delegated
 from testkit.hosts import LanHost
-from testkit.namespaces import Lan, lan, nodes_on
 
 NAME: Final = "large"
 STEP_TIMEOUT_S: Final = 600.0

@@ -10,10 +10,10 @@ import sys
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from hostkit.control_groups import MOUNTS
+from hostkit.network import can_make_namespaces
 from testkit import wall_clock
-from testkit.control_groups import MOUNTS
 from testkit.memory_limits import parent_group
-from testkit.namespaces import can_make_namespaces
 
 CANNOT_RUN: Final = 77
 """The exit code if this machine lacks something, as in Automake. 1 is a violation."""

@@ -30,13 +30,13 @@ import psutil
 
 from acceptance.catalog import require
 from acceptance.fast_clock import fast_clock
+from hostkit.control_groups import delegated
+from hostkit.disks import BALLAST
 from muster.node.commands.local_cluster import LocalNode, ask, die_with_parent, wait_for
 from muster_protocol.control.alerts import AlertsResult, ProblemRow
 from muster_protocol.errors import MusterError
 from muster_protocol.units import format_duration
 from nemesis.hosts import Hosts, Shape, hosts
-from testkit.control_groups import delegated
-from testkit.disks import BALLAST
 from testkit.settled import is_whole
 
 MINUTE: Final = 60.0

@@ -28,10 +28,10 @@ from acceptance.catalog import require
 from acceptance.conversations.ledger import AT_ONCE_S, Ledger, Tally
 from acceptance.conversations.site import TIMEOUT_S, Site, command, state_of
 from acceptance.cuts import Violation, say
+from hostkit.disks import Disk
 from muster.node.commands.local_cluster import LocalCluster, LocalNode
 from muster_protocol.errors import MusterError
 from testkit import releases
-from testkit.disks import Disk
 
 STUBS: Final = releases.ROOT / "tests/integration/stubs"
 CONVERSATIONS: Final = 100

@@ -26,8 +26,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from acceptance.catalog import require
+from hostkit.network import Lan, lan
 from muster.node.commands.local_cluster import LocalCluster, LocalNode, wait_for
-from testkit.namespaces import Lan, lan
 
 SIZE: Final = 3
 LAPTOP: Final = SIZE + 1

@@ -33,6 +33,7 @@ from typing import Final
 import psutil
 
 from acceptance.catalog import require
+from hostkit.network import Lan, lan, nodes_on
 from muster.base.files import DiskFiles
 from muster.node.commands.local_cluster import LocalCluster, LocalNode, ask, wait_for
 from muster.shared.disk import read_replica
@@ -41,7 +42,6 @@ from muster_protocol.control.shared import PARTS_MAX
 from muster_protocol.errors import LocalError, MusterError
 from muster_protocol.shared.entries import LOG_BYTES_MAX
 from muster_protocol.shared.values import ENTRIES_MAX, VALUE_BYTES_MAX
-from testkit.namespaces import Lan, lan, nodes_on
 from testkit.shared_ledger import Ledger, Place, Write
 from testkit.wall_clock import WallClock, clean_up
 

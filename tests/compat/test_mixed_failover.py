@@ -10,11 +10,11 @@ import pytest
 
 from compat.test_mixed_programs import Upgrade, hosts, replace_worker, today
 from compat.test_mixed_releases import assert_nothing_was_skipped
+from hostkit.beats import Beats
 from integration.test_programs import in_state, muster
 from muster.entry_points import WORKER
 from muster.node.commands.local_cluster import LocalCluster, LocalNode, ask, launch, wait_for
 from testkit.daemons import IN_TIME_S
-from testkit.ledger import Ledger
 from testkit.rolling import is_back
 
 __all__ = ["today"]
@@ -34,7 +34,7 @@ def wait_for_failover(node: LocalNode, timeout_s: float, fallback: str) -> None:
     wait_for(shows_it, 5 * IN_TIME_S, f"{node.name} does not show {timeout_s} s, {fallback!r}")
 
 
-def lapses_fast(node: LocalNode, ledger: Ledger) -> bool:
+def lapses_fast(node: LocalNode, ledger: Beats) -> bool:
     """Pause the daemon of `node` until another host runs the program. False if a late heartbeat has
     given the node its ordinary lease back just before."""
     node.restart_ended_worker()
@@ -74,7 +74,7 @@ def test_a_host_becomes_fast_when_the_cluster_and_its_worker_are_new(
     wait_for_failover(first, 10.0, "old-worker")
     replace_worker(second, first, upgrade.install(first, today))
     wait_for_failover(first, 10.0, "old-cluster")
-    ledger = Ledger(tmp_path / "app")
+    ledger = Beats(tmp_path / "app")
     options = "--name", "app", "--prefer", first.name, "--stop-after", "0.1s"
     muster(second, "run", *options, "--", *ledger.command)
 

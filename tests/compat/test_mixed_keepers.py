@@ -9,12 +9,12 @@ import pytest
 from compat.conftest import release
 from compat.test_mixed_programs import Upgrade, hosts, replace_worker, today
 from compat.test_mixed_releases import assert_nothing_was_skipped
+from hostkit.beats import Beats
 from integration.test_programs import muster
 from muster.entry_points import WORKER
 from muster.node.commands.local_cluster import launch, wait_for
 from testkit.daemons import IN_TIME_S
 from testkit.leases import is_kept
-from testkit.ledger import Ledger
 from testkit.rolling import is_back
 
 __all__ = ["today"]
@@ -53,7 +53,7 @@ def test_only_a_new_worker_in_an_upgraded_cluster_outlives_the_daemons(
         wait_for(lambda: is_back(node), IN_TIME_S, f"{node.name} is not back")
 
     def run(name, node):
-        ledger = Ledger(tmp_path / name)
+        ledger = Beats(tmp_path / name)
         options = "--name", name, "--on", node.name, "--stop-after", "0.1s"
         muster(node, "run", *options, "--", *ledger.command)
         return ledger

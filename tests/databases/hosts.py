@@ -13,6 +13,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+from hostkit.control_groups import delegated, frozen
+from hostkit.disks import END_TIMEOUT_S, Disk
+from hostkit.network import Lan, lan
 from muster.entry_points import KEEPER
 from muster.node.commands.local_cluster import (
     DAEMON,
@@ -23,10 +26,7 @@ from muster.node.commands.local_cluster import (
     launch,
     wait_for,
 )
-from testkit.control_groups import delegated, frozen
-from testkit.disks import END_TIMEOUT_S, Disk
 from testkit.hosts import LanHost
-from testkit.namespaces import Lan, lan
 
 DISK: Final = "/srv"
 """Where each host has its disk."""

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from hostkit.disks import Disk
 from integration.conftest import fresh_network
 from muster.base.disk_space import ENOUGH_BYTES, LOW_BYTES
 from muster.client.errors import RequestError
@@ -20,7 +21,6 @@ from muster.node.commands.local_cluster import LocalCluster, LocalNode, ask, wai
 from muster_protocol.control.store import KvPutParams
 from muster_protocol.errors import MusterError
 from testkit.daemons import IN_TIME_S, get, put, verdict
-from testkit.disks import Disk
 
 NOBODY = 65534
 TMPFS_BYTES = ENOUGH_BYTES + 32 * 2**20

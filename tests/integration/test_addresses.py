@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
+from hostkit.network import Lan, can_make_namespaces, ip, lan, nodes_on
 from muster.node.commands.local_cluster import LocalCluster, LocalNode, wait_for
 from muster_protocol.control.methods import JoinParams
 from testkit.daemons import IN_TIME_S, answer_of, verdict
-from testkit.namespaces import Lan, can_make_namespaces, ip, lan, nodes_on
 
 pytestmark = [
     pytest.mark.integration,

@@ -12,6 +12,7 @@ import numpy as np
 import psutil
 import pytest
 
+from hostkit.disks import Disk
 from muster import Client, Forbidden, Refused, connect
 from muster.node.commands.local_cluster import wait_for
 from muster_protocol.agents import chunks
@@ -19,7 +20,6 @@ from muster_protocol.limits import BLOB_RESERVE_BYTES
 from testkit.api_shop import new_token
 from testkit.blobs import server_of, transient_bytes
 from testkit.daemons import IN_TIME_S, muster, with_workers
-from testkit.disks import Disk
 
 pytestmark = [pytest.mark.integration, pytest.mark.thorough]
 

@@ -17,6 +17,7 @@ from pathlib import Path
 
 import pytest
 
+from hostkit.control_groups import delegated, remove
 from integration.test_worker import WAIT_TIMEOUT_S, Worker
 from muster.node.commands.local_cluster import wait_for
 from muster.worker.host.blob_files import BlobDirectory
@@ -29,7 +30,6 @@ from muster_protocol.programs.exchange import (
     StopInstance,
 )
 from muster_protocol.programs.records import Artifact, Container, Health, Task
-from testkit.control_groups import delegated, remove
 from testkit.gpus import FIRST, SECOND
 
 pytestmark = [pytest.mark.integration, pytest.mark.thorough, pytest.mark.root]

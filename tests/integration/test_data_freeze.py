@@ -16,12 +16,12 @@ from pathlib import Path
 import psutil
 import pytest
 
+from hostkit.control_groups import delegated
 from muster.base.process_tree import Source, processes
 from muster.node.commands.local_cluster import wait_for
 from muster.volumes import freeze
 from muster.volumes.freeze import PAUSE_MAX_S, frozen, mapped, outside_writer, thaw
 from muster_protocol.errors import UsageError
-from testkit.control_groups import delegated
 
 pytestmark = [pytest.mark.integration, pytest.mark.quick]
 

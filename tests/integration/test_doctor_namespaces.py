@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
+from hostkit.network import Lan, can_make_namespaces, cluster_on, lan
 from integration.test_doctor import Check, Diagnosis, all_well, doctor_until, healthy
 from muster.base.files import DiskFiles
 from muster.node.commands.local_cluster import LocalCluster
-from testkit.namespaces import Lan, can_make_namespaces, cluster_on, lan
 
 pytestmark = [
     pytest.mark.integration,

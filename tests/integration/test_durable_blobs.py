@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from hostkit.disks import Disk
 from integration.conftest import fresh_network
 from muster import Client, Forbidden, UsageError
 from muster.client._blob_channel import PIECE_BYTES, BlobMissing, NoSpace
@@ -26,7 +27,6 @@ from muster_protocol.limits import BLOB_RESERVE_BYTES
 from testkit.api_shop import new_token
 from testkit.blobs import server_of, transient_bytes
 from testkit.daemons import muster
-from testkit.disks import Disk
 
 pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("durable-blobs")]
 

@@ -10,6 +10,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from hostkit.control_groups import delegated
 from integration import test_containers
 from integration.test_containers import IMAGE, podman  # noqa: F401 (a fixture)
 from integration.test_worker import WAIT_TIMEOUT_S, Worker
@@ -18,7 +19,6 @@ from muster.volumes.freeze import frozen
 from muster_protocol.programs.exchange import Phase, RunInstance
 from muster_protocol.programs.records import Container, Health, Task
 from muster_protocol.worker import exec as e
-from testkit.control_groups import delegated
 
 pytestmark = [pytest.mark.integration, pytest.mark.thorough]
 

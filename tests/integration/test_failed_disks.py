@@ -7,10 +7,10 @@ import subprocess
 
 import pytest
 
+from hostkit.disks import Disk
 from integration.test_program_data import Counting
 from muster.node.commands.local_cluster import wait_for
 from testkit.daemons import IN_TIME_S, muster
-from testkit.disks import Disk
 from testkit.engines import needs_btrfs
 from testkit.privileges import needs_mounts
 

@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 
+from hostkit.network import Lan, can_make_namespaces, lan, nodes_on
 from muster.node.commands.local_cluster import die_with_parent, wait_for
 from testkit import avahi, finder
 from testkit.daemons import IN_TIME_S, answer_of
-from testkit.namespaces import Lan, can_make_namespaces, lan, nodes_on
 
 pytestmark = [
     pytest.mark.integration,

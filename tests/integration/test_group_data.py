@@ -13,12 +13,12 @@ from pathlib import Path
 import psutil
 import pytest
 
+from hostkit.control_groups import delegated
 from integration.test_worker import WAIT_TIMEOUT_S, Worker
 from muster.node.commands.local_cluster import LocalCluster, wait_for
 from muster.volumes.freeze import frozen
 from muster_protocol.programs.exchange import Phase, RunInstance, StopInstance
 from muster_protocol.programs.records import ConfigFile, Health, Task
-from testkit.control_groups import delegated
 from testkit.daemons import IN_TIME_S, muster
 from testkit.engines import needs_btrfs
 

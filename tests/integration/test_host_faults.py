@@ -13,12 +13,12 @@ from pathlib import Path
 
 import pytest
 
+from hostkit.disks import Disk
+from hostkit.network import can_make_namespaces, lan
 from muster.node.commands.local_cluster import LocalCluster, wait_for
 from muster_protocol.errors import LocalError
 from testkit.daemons import IN_TIME_S, get, put
-from testkit.disks import Disk
 from testkit.hosts import LanHost
-from testkit.namespaces import can_make_namespaces, lan
 
 pytestmark = [
     pytest.mark.integration,
@@ -34,7 +34,7 @@ SILENCE_S = 0.5
 
 STALLS = f"""
 import pathlib, sys
-from testkit.disks import Disk
+from hostkit.disks import Disk
 top = pathlib.Path(sys.argv[1])
 disk = Disk(top / "disk", {DISK_BYTES}, image=top / "image")
 disk.stall()

@@ -14,13 +14,13 @@ from pathlib import Path
 
 import pytest
 
+from hostkit.control_groups import delegated
 from integration.conftest import fresh_network
 from integration.test_containers import CONTAINERS_CONF, STORAGE_CONF, VERSION_2
 from integration.test_worker import Worker
 from muster.node.commands.local_cluster import LocalCluster, ask, wait_for
 from muster_protocol.programs.images import architecture_of
 from testkit import daemons
-from testkit.control_groups import delegated
 from testkit.image_archives import fake_docker, saved_image
 from testkit.registry import busybox_layer, serving
 

@@ -9,6 +9,7 @@ import time
 import pytest
 from msgspec.structs import replace
 
+from hostkit.beats import Beats
 from integration.test_programs import muster
 from muster.entry_points import KEEPER
 from muster.node.commands.local_cluster import launch, wait_for
@@ -24,7 +25,6 @@ from muster_protocol.programs.keeper import STAMP_AHEAD_S, STAMP_INTERVAL_S
 from muster_protocol.types import Address, NodeId
 from testkit.daemons import IN_TIME_S
 from testkit.leases import is_kept
-from testkit.ledger import Ledger
 
 pytestmark = pytest.mark.integration
 
@@ -49,7 +49,7 @@ def cluster(make_cluster):
 
 
 def run_pinned(node):
-    ledger = Ledger(node.directory / "ledger")
+    ledger = Beats(node.directory / "ledger")
     muster(node, "run", "--name", "pinned", "--on", node.name, "--", *ledger.command)
     return ledger
 

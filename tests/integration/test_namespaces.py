@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from hostkit.network import Lan, can_make_namespaces, cluster_on, lan, nodes_on
 from muster.client.errors import NotQuorate
 from muster.node.commands.local_cluster import LocalCluster, LocalNode, wait_for
 from muster.node.commands.tour import state_of
@@ -19,7 +20,6 @@ from muster_protocol.control.programs import Declared, DeclaredTask
 from muster_protocol.control.store import KvGetParams, KvPutParams
 from muster_protocol.errors import MusterError
 from testkit.daemons import IN_TIME_S, answer_of, with_workers
-from testkit.namespaces import Lan, can_make_namespaces, cluster_on, lan, nodes_on
 
 pytestmark = [
     pytest.mark.integration,

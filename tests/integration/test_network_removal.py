@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from testkit.namespaces import can_make_namespaces
+from hostkit.network import can_make_namespaces
 
 pytestmark = [
     pytest.mark.integration,

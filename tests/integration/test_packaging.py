@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from hostkit.network import can_make_namespaces
 from muster import __version__
 from muster.base.config.load import ConfigHost, load_config
 from muster.base.config.schema import RENAMED, SECTIONS
@@ -23,7 +24,6 @@ from muster.control.cli.catalog import COMMANDS
 from muster.control.cli.main import NO_SIMULATOR
 from testkit.builds import a_script, said
 from testkit.daemons import NEEDS_COMPILER
-from testkit.namespaces import can_make_namespaces
 
 ROOT = Path(__file__).parents[2]
 

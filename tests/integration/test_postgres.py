@@ -16,10 +16,10 @@ from pathlib import Path
 import psutil
 import pytest
 
+from hostkit.network import can_make_namespaces, lan, nodes_on
 from muster.node.commands.local_cluster import LocalCluster, wait_for
 from muster.postgres.server import config, copies
 from muster.postgres.server.place import PSQL, Place, run_tool
-from testkit.namespaces import can_make_namespaces, lan, nodes_on
 
 pytestmark = [
     pytest.mark.integration,

@@ -16,10 +16,10 @@ from pathlib import Path
 
 import pytest
 
+from hostkit.network import can_make_namespaces
 from muster.node.commands.local_cluster import wait_for
 from muster.postgres.commands.applications import creation_script
 from muster.postgres.server.place import PSQL, run_tool
-from testkit.namespaces import can_make_namespaces
 
 SERVERS = sorted(Path("/usr/lib/postgresql").glob("*/bin/postgres"))
 

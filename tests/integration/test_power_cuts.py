@@ -3,8 +3,8 @@
 import pytest
 
 from acceptance import cuts
+from hostkit.network import can_make_namespaces
 from muster.volumes.btrfs.image import why_no_image
-from testkit.namespaces import can_make_namespaces
 from testkit.recording import Record
 
 pytestmark = pytest.mark.slow

@@ -13,10 +13,10 @@ from pathlib import Path
 
 import pytest
 
+from hostkit.network import can_make_namespaces, lan, nodes_on
 from muster.node.commands.local_cluster import wait_for
 from testkit import resolvers
 from testkit.daemons import IN_TIME_S, muster, with_workers
-from testkit.namespaces import can_make_namespaces, lan, nodes_on
 
 pytestmark = [
     pytest.mark.integration,

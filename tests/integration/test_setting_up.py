@@ -17,11 +17,11 @@ from collections.abc import Callable
 
 import pytest
 
+from hostkit.network import can_make_namespaces
 from muster.node.commands.local_cluster import LocalCluster, LocalNode, ask, wait_for
 from muster_protocol.base.crypto.keyring import format_secrets
 from testkit.commandline import Outcome, muster
 from testkit.daemons import IN_TIME_S, answer_of, verdict
-from testkit.namespaces import can_make_namespaces
 
 pytestmark = pytest.mark.integration
 

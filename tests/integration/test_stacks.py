@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from hostkit.control_groups import delegated, remove
 from integration.test_containers import IMAGE, Podman
 from integration.test_worker import WAIT_TIMEOUT_S, Leader, Worker
 from muster.node.commands.local_cluster import die_with_parent, wait_for
@@ -36,7 +37,6 @@ from muster_protocol.programs.records import (
     Program,
     Task,
 )
-from testkit.control_groups import delegated, remove
 
 pytestmark = [pytest.mark.integration, pytest.mark.thorough, pytest.mark.root]
 

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
+from hostkit.network import can_make_namespaces, lan
 from integration.test_doctor import all_well, doctor_until, healthy
 from muster.node.commands.local_cluster import LocalCluster
 from testkit.daemons import muster, with_workers
-from testkit.namespaces import can_make_namespaces, lan
 
 pytestmark = [
     pytest.mark.integration,

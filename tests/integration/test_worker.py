@@ -17,6 +17,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from hostkit.control_groups import delegated
 from muster.node.commands.local_cluster import die_with_parent, wait_for
 from muster_protocol.base.wire.framing import FrameDecoder, encode, frame
 from muster_protocol.limits import FRAME_BYTES_MAX
@@ -37,7 +38,6 @@ from muster_protocol.programs.exchange import (
 )
 from muster_protocol.programs.records import Health, Task
 from muster_protocol.worker.messages import LOG_LINES, LogsWanted, WorkerHello
-from testkit.control_groups import delegated
 
 pytestmark = [pytest.mark.integration, pytest.mark.quick]
 

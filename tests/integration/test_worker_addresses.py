@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from hostkit.network import can_make_namespaces
 from integration.test_worker import POLITE, Leader, Worker, run
 from muster_protocol.programs.exchange import DataOrder, Phase, StopInstance
 from muster_protocol.types import NodeId
-from testkit.namespaces import can_make_namespaces
 
 pytestmark = [
     pytest.mark.integration,

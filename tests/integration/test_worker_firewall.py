@@ -16,6 +16,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
+from hostkit.network import can_make_namespaces, in_network
 from integration.test_containers import IMAGE
 from integration.test_stack_neighbours import CLIENTS, HOST, SERVE, WGET, hide_nft, start_in_lan
 from integration.test_stacks import host, member, scope  # noqa: F401 (fixtures)
@@ -32,7 +33,6 @@ from muster_protocol.programs.exchange import Phase, RunInstance
 from muster_protocol.programs.host_ports import parsed
 from muster_protocol.programs.records import Container
 from testkit.daemons import IN_TIME_S
-from testkit.namespaces import can_make_namespaces, in_network
 
 pytestmark = [
     pytest.mark.integration,

@@ -21,6 +21,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from hostkit.network import can_make_namespaces
 from muster.control.cli.parser import seconds
 from muster.node.commands.local_cluster import LocalNode, ask, wait_for
 from muster_protocol.errors import LocalError
@@ -33,7 +34,6 @@ from nemesis.load import Load
 from nemesis.logs import Logs
 from nemesis.programs import Programs
 from testkit.daemons import answer_of
-from testkit.namespaces import can_make_namespaces
 from testkit.wall_clock import PACKAGE, WallClock, is_stepped, library
 
 GAP_S: Final = (0.5, 4.0)

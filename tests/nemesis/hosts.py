@@ -10,11 +10,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from hostkit.disks import Disk
+from hostkit.network import Lan, lan
 from muster.node.commands.local_cluster import LocalCluster, LocalNode, Settings
 from muster_protocol.store.raft.seat_policy import REPLACE_TIMEOUT_S
-from testkit.disks import Disk
 from testkit.hosts import LanHost
-from testkit.namespaces import Lan, lan
 from testkit.wall_clock import WallClock, clean_up
 
 DISK_BYTES: Final = 160 * 1024 * 1024

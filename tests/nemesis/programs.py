@@ -6,12 +6,12 @@ import contextlib
 import time
 from typing import Final
 
+from hostkit.beats import Beats
 from muster.entry_points import KEEPER
 from muster.node.commands.local_cluster import WORKER, LocalNode, launch, wait_for
 from muster_protocol.errors import LocalError
 from muster_protocol.programs.records import Program, Task
 from nemesis.hosts import Hosts
-from testkit.ledger import Ledger
 
 START_TIMEOUT_S: Final = 90.0
 
@@ -21,7 +21,7 @@ class Programs:
 
     def __init__(self, hosts: Hosts) -> None:
         self._hosts = hosts
-        self._ledgers = [Ledger(node.directory / f"app-{node.name}") for node in hosts.nodes]
+        self._ledgers = [Beats(node.directory / f"app-{node.name}") for node in hosts.nodes]
 
     def start_worker(self, node: LocalNode) -> None:
         """Start the keeper and the worker unless they run, as systemd does. Their wall clocks are

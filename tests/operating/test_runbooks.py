@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from testkit.namespaces import can_make_namespaces
+from hostkit.network import can_make_namespaces
 from testkit.site import Site, site
 from testkit.transcripts import Step, run_step, steps_of
 

@@ -20,8 +20,8 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final, TypeVar
 
-from testkit.control_groups import frozen
-from testkit.disks import Disk
+from hostkit.control_groups import frozen
+from hostkit.disks import Disk
 from testkit.hosts import Host
 
 T = TypeVar("T")

@@ -11,13 +11,13 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
+from hostkit.disks import releasing
 from muster_protocol.errors import LocalError
 from systemd.builds import current_packages
 from systemd.containers import Container, Failed, prepare, remove_groups
 from systemd.parts import Part
 from systemd.report import Report
 from systemd.trees import cache_directory
-from testkit.disks import releasing
 
 NAMESPACES: Final = ("--mount", "--net", "--pid", "--fork", "--kill-child", "--mount-proc")
 

@@ -10,9 +10,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+from hostkit.network import Lan
 from muster.node.commands.local_cluster import die_with_parent, wait_for
 from testkit.daemons import IN_TIME_S
-from testkit.namespaces import Lan
 
 PROGRAMS: Final = ("avahi-daemon", "avahi-browse", "avahi-publish", "dbus-daemon")
 

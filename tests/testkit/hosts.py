@@ -17,10 +17,10 @@ from collections.abc import Iterator
 
 import psutil
 
+from hostkit.disks import Disk
+from hostkit.network import Lan
 from muster.node.commands.local_cluster import LocalNode
 from muster_protocol.errors import LocalError
-from testkit.disks import Disk
-from testkit.namespaces import Lan
 
 
 class Host(abc.ABC):

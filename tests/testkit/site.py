@@ -21,7 +21,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from testkit.namespaces import Lan, lan
+from hostkit.network import Lan, lan
 
 NETWORK = "192.0.2"
 SHARED = ("lib", "log", "backups", "run")

@@ -13,12 +13,12 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+from hostkit.beats import Beats
+from hostkit.network import Lan, lan, nodes_on
 from muster.client.settings import environment_for
 from muster.node.commands.local_cluster import LocalCluster, LocalNode, ask, wait_for
 from muster_protocol.errors import LocalError
 from testkit.hosts import LanHost
-from testkit.ledger import Ledger
-from testkit.namespaces import Lan, lan, nodes_on
 from testkit.releases import environment
 from testkit.rolling import all_healthy
 
@@ -62,7 +62,7 @@ class Site:
         self.network = network
         self.of = {node: LanHost(network, node) for node in cluster.nodes}
         self.setting = setting
-        self.ledgers: dict[str, Ledger] = {}
+        self.ledgers: dict[str, Beats] = {}
 
     def number(self, node: LocalNode) -> int:
         return self.of[node].number
@@ -81,9 +81,9 @@ class Site:
             raise LocalError(f"muster {arguments[0]}: {done.stdout}{done.stderr}")
         return done.stdout
 
-    def run(self, name: str, *options: str) -> Ledger:
+    def run(self, name: str, *options: str) -> Beats:
         """Start a program that keeps a ledger."""
-        ledger = self.ledgers[name] = Ledger(self.cluster.directory / f"{name}.ledger")
+        ledger = self.ledgers[name] = Beats(self.cluster.directory / f"{name}.ledger")
         self.muster("run", "--name", name, "--stop-after", "0.1s", *options, "--", *ledger.command)
         wait_for(ledger.runs, TIMEOUT_S, f"{name} does not run")
         return ledger

@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Final
 
 from acceptance.site import hosts
+from hostkit.disks import Disk
 from systemd.journey import CONFIG
-from testkit.disks import Disk
 
 STATE_BYTES: Final = 2**30
 STATE_DIRECTORIES: Final = ("muster", "muster-worker")

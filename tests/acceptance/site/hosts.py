@@ -9,12 +9,12 @@ from pathlib import Path
 from typing import Final
 
 from acceptance.site.declarations import BASE
+from hostkit.disks import Disk
+from hostkit.network import in_network
 from systemd import btrfs, debian_images, images, stack_hosts
 from systemd.cluster import install
 from systemd.containers import NETWORK, Container
 from systemd.debian_images import POSTGRES, REGISTRY
-from testkit.disks import Disk
-from testkit.namespaces import in_network
 
 INGRESS: Final = f"{NETWORK}.80"
 PACKAGES: Final = (*stack_hosts.PACKAGES, "caddy", "haproxy", "btrfs-progs", "python3-psycopg2")

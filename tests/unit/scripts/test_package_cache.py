@@ -7,39 +7,30 @@ import subprocess
 
 import pytest
 
-from systemd import builds
+from hostkit import packages
 
 
 @pytest.mark.skipif(not shutil.which("git"), reason="needs git")
-def test_only_the_package_of_an_unchanged_commit_is_used_again(tmp_path, monkeypatch):
+def test_a_package_is_used_again_only_while_its_files_are_unchanged(tmp_path, monkeypatch):
     root = tmp_path / "checkout"
-    root.mkdir()
-    (root / ".gitignore").write_text("build/\n")
+    (root / "tests").mkdir(parents=True)
+    subprocess.run(["git", "init", "-q"], cwd=root, check=True)
     source = root / "source"
     built = []
 
-    def build(_, out, revision):
+    def build(_, out, *revisions):
         built.append(source.read_text())
-        out.mkdir(exist_ok=True)
-        shutil.copy(source, out / f"{revision}.deb")
+        for revision in revisions:
+            shutil.copy(source, out / f"{revision}.deb")
 
-    def commit(text):
+    def package_of(text):
         source.write_text(text)
-        git = "git -c user.name=a -c user.email=a@test -c commit.gpgsign=false"
-        script = f"{git} init && {git} add . && {git} commit --no-verify -m {text}"
-        subprocess.run(["sh", "-c", script], cwd=root, check=True, capture_output=True)
+        return packages.current(root=root).read_text()
 
-    def package():
-        builds.current_packages(tmp_path, "1", root=root)
-        return (tmp_path / "1.deb").read_text()
-
-    monkeypatch.setattr(builds, "build_packages", build)
-    commit("first")
-    assert package() == package() == "first"
-    source.write_text("edited")
-    assert package() == "edited"
-    source.write_text("first")
-    assert package() == "first"
-    commit("second")
-    assert package() == "second"
-    assert built == ["first", "edited", "second"]
+    monkeypatch.setenv("MUSTER_CACHE", str(tmp_path / "cache"))
+    monkeypatch.setattr(packages, "build", build)
+    assert package_of("first") == "first"
+    assert package_of("edited") == "edited"
+    (root / "tests/test_new.py").touch()
+    assert package_of("first") == "first"
+    assert built == ["first", "edited"]

@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 import trio
 
+from hostkit.control_groups import delegated
 from muster.agents import vouching
 from muster.agents.vouching import Consumer, LocalLeaseRenewer
 from muster.client.target import Target
@@ -26,7 +27,6 @@ from muster_protocol.agents.jobs import EndedJob
 from muster_protocol.agents.link import CallOutcome
 from muster_protocol.control.queues import BEGUN, FINISHED, PREFETCHED, HeldJob
 from muster_protocol.errors import Refused
-from testkit.control_groups import delegated
 
 MAIL, VIDEO = HeldJob("mails", "1", 1, "a", 30.0), HeldJob("videos", "1", 2, "b", 30.0)
 

@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
+from hostkit.control_groups import delegated
 from muster.base.world import BootClock
 from muster.worker.host.cgroups import GUARD, Cgroups
 from muster.worker.host.host_command import Account, Accounts, ProcessSpec
 from muster.worker.host.process_tags import ProcessTags
 from muster.worker.host.processes import Processes
-from testkit.control_groups import delegated
 
 ME = pwd.getpwuid(os.geteuid()).pw_name
 

@@ -13,9 +13,9 @@ from typing import Any, Final
 import pytest
 import trio
 
+from hostkit.network import Lan, can_make_namespaces, ip, lan
 from muster.base.world import BootClock
 from muster.worker.host.addresses import Addresses
-from testkit.namespaces import Lan, can_make_namespaces, ip, lan
 
 pytestmark = [
     pytest.mark.root,

@@ -19,13 +19,13 @@ import pytest
 import trio
 from msgspec.structs import replace
 
+from hostkit.control_groups import delegated
 from muster.base.world import BootClock
 from muster.worker.host.cgroups import Cgroup, Cgroups
 from muster.worker.host.host_command import Accounts, ProcessSpec
 from muster.worker.host.ingress_command import ingress_command
 from muster.worker.host.processes import IN_BACKGROUND, Processes, RunningCommand
 from muster.worker.instances import CannotStart
-from testkit.control_groups import delegated
 from testkit.peer_nodes import until
 from testkit.privileges import is_clone_public
 

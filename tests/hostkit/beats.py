@@ -29,7 +29,7 @@ class Run(NamedTuple):
     last: float
 
 
-class Ledger:
+class Beats:
     """The file of one program that must never run twice."""
 
     def __init__(self, path: Path) -> None:

@@ -18,7 +18,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from muster.node.commands.local_cluster import wait_for
+from hostkit.waiting import until
 from muster_protocol.errors import LocalError
 
 BALLAST: Final = "ballast"
@@ -38,7 +38,7 @@ STALL_MAX_S: Final = 600.0
 
 RELEASE: Final = """
 timeout "$1" cat
-for image in "$0" "$0"/*.disk; do
+for image in "$0" "$0"/*.disk "$0"/*/*.disk; do
     [ -f "$image" ] && [ -n "$(losetup --associated "$image")" ] &&
         unshare --mount sh -c 'mount -o loop "$0" /mnt && fsfreeze --unfreeze /mnt' "$image"
 done
@@ -48,8 +48,8 @@ done
 
 @contextlib.contextmanager
 def releasing(path: Path, *, after_s: float = 0.0) -> Iterator[None]:
-    """Release this image, or those named `*.disk` in this directory, when the block or this
-    process ends. `after_s`: or after this time, unless it is 0."""
+    """Release this image, or those named `*.disk` in this directory and its folders, when the
+    block or this process ends. `after_s`: or after this time, unless it is 0."""
     argv = ["sh", "-c", RELEASE, path, str(after_s)]
     quiet = subprocess.DEVNULL
     with subprocess.Popen(
@@ -106,9 +106,7 @@ class Disk:
         self.close()
         if self.image is not None:
             users = ["losetup", "--associated", self.image]
-            wait_for(
-                lambda: not subprocess.check_output(users), END_TIMEOUT_S, f"{self.path} is in use"
-            )
+            until(lambda: not subprocess.check_output(users), f"{self.path} is in use")
 
     @contextlib.contextmanager
     def _opened(self) -> Iterator[int]:
