@@ -228,12 +228,6 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
         "time between SIGTERM and SIGKILL": [daemon("scheduler.commands.declaring:STOP_TIMEOUT_S"),
             daemon("scheduler.commands.declaring:UNIT_STOP_TIMEOUT_S")],
         "health check": [Health().every_s, Health().within_s, Health().failures],
-        "`muster run` waits for a command to stay up": [protocol("programs.rollouts:UP_S")],
-        "a command waits for a leader": [daemon("scheduler.commands.waiting:LEADER_TIMEOUT_S")],
-        "a command waits for hosts that are checking a program or may be dead": [
-            daemon("scheduler.commands.progress:REPLY_TIMEOUT_S")],
-        "a command waits for a start, a stop, or a copy that does not advance": [
-            daemon("scheduler.commands.progress:WORK_TIMEOUT_S")],
         "grace period for the start": [protocol("programs.records:START_GRACE_S")],
         "restart backoff": [protocol("scheduler.instances:BACKOFF_S_MAX")],
         "failures before moving": [protocol("scheduler.instances:FAILURES_PER_HOST")],
@@ -282,6 +276,36 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
             protocol("scheduler.rebalancing:COOLDOWN_S"),
             protocol("scheduler.rebalancing:PLAN_INTERVAL_S")],
         "commands of `muster exec` on one host": [daemon("worker.exec.service:SESSIONS_MAX")],
+    },
+    "How long commands wait": {
+        "`muster run` waits for a command to stay up": [protocol("programs.rollouts:UP_S")],
+        "a command waits for a leader": [daemon("scheduler.commands.waiting:LEADER_TIMEOUT_S")],
+        "a command waits for hosts that are checking a program or may be dead": [
+            daemon("scheduler.commands.progress:REPLY_TIMEOUT_S")],
+        "a command waits for a start, a stop, or a copy that does not advance": [
+            daemon("scheduler.commands.progress:WORK_TIMEOUT_S")],
+        "a command waits while nothing is under way": [
+            daemon("scheduler.commands.waiting:STALL_TIMEOUT_S")],
+        "a command waits for a host that is starting": [
+            protocol("scheduler.starting_hosts:HOST_START_TIMEOUT_S"),
+            daemon("scheduler.worker_link:WORKER_MISSING_AFTER_S")],
+        "`muster drain` and `muster move` repeat a request after a temporary refusal": [
+            daemon("scheduler.commands.progress:REPLY_TIMEOUT_S")],
+        "a command waits for its own daemon": [
+            daemon("scheduler.commands.waiting:DAEMON_TIMEOUT_S")],
+        "a command waits for the pull of an image": [
+            daemon("scheduler.commands.progress:PULL_TIMEOUT_S")],
+        "`muster drain` waits for the first snapshot of a volume": [
+            daemon("scheduler.commands.hosts:FIRST_SNAPSHOT_TIMEOUT_S")],
+        "`muster drain` waits for a database to commit without the host": [
+            daemon("scheduler.commands.progress:REPLY_TIMEOUT_S")],
+        "`muster drain` waits for a copy of a blob": [
+            daemon("scheduler.commands.drained_blobs:BLOB_TIMEOUT_S")],
+        "`muster postgres` waits for the checks of the hosts": [
+            daemon("postgres.commands.creating:CHECK_TIMEOUT_S")],
+        "`muster postgres` waits for its servers": [
+            daemon("postgres.commands.servers:STALL_TIMEOUT_S"),
+            daemon("postgres.commands.servers:CLONE_TIMEOUT_S")],
     },
     "Routes": {
         "routes in a cluster": [protocol("programs.routes:ROUTES_MAX")],

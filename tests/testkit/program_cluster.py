@@ -79,9 +79,19 @@ class ObedientCluster(ProgramCluster):
         """The hosts that have checked a program with `deps`, each with "build" or "full"."""
         self.deps_answers: dict[tuple[str, str], str] = {}
         """Their answers, where they are not ready."""
+        self.gossip: list[Any] = []
+        """The members that the leader knows. Without them, it takes no host for a starting one."""
+        self.refusals: dict[str, str] = {}
+        """Why the hosts cannot run a program for now, by its name."""
         sure = {"drift": 0.0, "worst_delay_s": 0.02, "lost": 0.0, "late": 0.0}
         super().__init__(random.Random(1), hosts=3, **sure)
         self.elect()
+
+    def members(self) -> list[Any]:
+        return self.gossip
+
+    def _why_not(self, host: WorkerHost, check: Any) -> Any:
+        return self.refusals.get(check.name) or super()._why_not(host, check)
 
     def measure(self, number: int, load: HostLoad) -> None:
         """A worker measures the load of its host."""

@@ -120,6 +120,9 @@ class Conflict(RequestError):
 
     Usually a key does not have the `expected` revision: read it again, and retry with the new one.
     `programs.put` also raises it for an existing program without `replace=True`.
+
+    `details["temporary"]` is set if the same request may succeed soon, such as a drain while a
+    database's standby returns, or a move to a host that is starting.
     """
 
     code = Code.CONFLICT

@@ -46,13 +46,13 @@ from muster_protocol.base.wire.raft import Configuration
 from muster_protocol.effects import Emit, Notify
 from muster_protocol.membership.events import AddressChanged, UpdateMeta
 from muster_protocol.membership.member import MemberView
+from muster_protocol.scheduler.starting_hosts import NO_WORKER_TAG
 from muster_protocol.signals import signal as signals
 from muster_protocol.store.quorum import QuorumVerdict, Standing
 from muster_protocol.store.raft.survivors import STOP_TIMEOUT_S, STOPS_TAG
 from muster_protocol.store.versions import MemberVersion
 from muster_protocol.store.votes import BUILT_IN_QUESTIONS, VOTES_TAG
 from muster_protocol.types import Address, ClusterId, NodeId
-from muster_protocol.worker.messages import NO_WORKER_TAG
 
 if TYPE_CHECKING:
     from muster.base.config.load import Loaded

@@ -471,6 +471,7 @@ class ProgramLeader(Agent):
                     boot_s=settings.hosts_boot_within_s,
                     trials=Trials(self._node.cluster_version, leadership.has_saved),
                     images=Images(leadership.read),
+                    members=self._node.members,
                 )
                 self._term = _Term(leadership, director)
                 self._send = {}

@@ -123,6 +123,10 @@ FORGOTTEN: Final = "forgotten"
 BUSY: Final = "busy"
 """The key in a failure's `details` if the wait for a lock has ended because others have it."""
 
+TEMPORARY: Final = "temporary"
+"""The key in a failure's `details` if the cluster is already removing the cause of the refusal, so
+that the same request may succeed soon."""
+
 UNAUTHENTICATED: Final = "unauthenticated"
 """The key in a failure's `details` if the token is missing, wrong, expired or revoked, or if the
 user has no rights at all. Such a failure has the id 0, and the daemon closes the connection."""

@@ -749,7 +749,8 @@ class HostRow(Result, frozen=True, kw_only=True):
 class ProgramsResult(Result, frozen=True, kw_only=True):
     """`is_held`: the programs come from a backup or a recovered cluster, and none starts before
     `programs.resume`. `is_store_full`: agents may be unable to start, or to save their states.
-    `former_hosts`: those that may have a lease of the former cluster, which prolongs a hold."""
+    `former_hosts`: those that may have a lease of the former cluster, which prolongs a hold.
+    `starting_hosts`: those that are not in `hosts` yet, but whose worker is expected soon."""
 
     schema: str = "muster.programs/1"
     is_held: bool
@@ -757,6 +758,7 @@ class ProgramsResult(Result, frozen=True, kw_only=True):
     hosts: list[HostRow]
     is_store_full: bool = False
     former_hosts: list[str] = []
+    starting_hosts: list[str] = []
 
 
 class ChoiceRow(Result, frozen=True, kw_only=True):

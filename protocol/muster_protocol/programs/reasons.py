@@ -48,6 +48,7 @@ class Code(enum.StrEnum):
     REPLICA_CHANGED = "replica-changed"
     OTHER_DIRECTORIES = "other-directories"
     UNRESPONSIVE = "unresponsive"
+    HOST_STARTING = "host-starting"
     # Why an instance waits, or does not work.
     NO_HOST = "no-host"
     NO_OTHER_HOST = "no-other-host"

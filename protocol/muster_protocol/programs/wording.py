@@ -33,6 +33,7 @@ SENTENCES: Final = {
     Code.REPLICA_CHANGED: "somebody has changed the replica: {path}",
     Code.OTHER_DIRECTORIES: "the program is about to get another directory",
     Code.UNRESPONSIVE: "musterd does not answer there",
+    Code.HOST_STARTING: "waiting for muster-worker to start on {host}",
     Code.NO_HOST: "no host can run it",
     Code.NO_OTHER_HOST: "no other host can run it",
     Code.BACKOFF: "it starts again within {backoff_s:.0f} s",

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from muster_protocol.health.problems import Problem
 from muster_protocol.programs.postgres.declaration import is_database, is_database_address
@@ -32,6 +32,14 @@ NO_COMMITS: Final = "database"
 Names = Mapping[NodeId, str]
 
 
+class Objection(NamedTuple):
+    """`reason`: why a database cannot do without a host; "" if all can. `is_temporary`: that is
+    expected to end without an operator."""
+
+    reason: str = ""
+    is_temporary: bool = False
+
+
 def reports_of(overview: Overview, name: str, names: Names) -> dict[str, Report]:
     """The reports of a database's running servers, by host."""
     running = (each for each in overview.instances if each.name == name and each.epoch)
@@ -48,14 +56,28 @@ def primary_first(
     return sorted(instances, key=lambda each: names.get(NodeId(each.slot)) != primary)
 
 
-def why_databases_need(overview: Overview, names: Names, host: str) -> str:
-    """Why a database cannot do without this host; "" if all can."""
+def objection_to_stop(overview: Overview, names: Names, host: str) -> Objection:
+    """The objection of a database to the stop of this host, a permanent one first."""
     drained = _drained(overview, names)
-    reasons = (
-        why_needed(name, reports_of(overview, name, names), host, drained)
+    objections = [
+        Objection(reason, _may_recover_without(overview, name, names, host))
         for name in overview.databases
-    )
-    return next(filter(None, reasons), "")
+        if (reason := why_needed(name, reports_of(overview, name, names), host, drained))
+    ]
+    return min(objections, key=lambda each: each.is_temporary, default=Objection())
+
+
+def _may_recover_without(overview: Overview, name: str, names: Names, host: str) -> bool:
+    """Whether two other servers run or are about to, and Patroni may give them their roles."""
+    if any(each.is_paused for each in reports_of(overview, name, names).values()):
+        return False
+    program = overview.programs.get(name)
+    available = {names.get(each.node) for each in overview.hosts if not each.is_drained}
+    available.update(overview.starting)
+    for each in overview.instances:
+        if each.name == name and (each.is_refused or each.allocation.has_given_up):
+            available.discard(names.get(NodeId(each.slot)))
+    return program is not None and len(available.intersection(program.on) - {host}) >= 2
 
 
 def why_not_start(stored: StoredPrograms, program: Program) -> Reason:

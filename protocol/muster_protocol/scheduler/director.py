@@ -13,12 +13,13 @@ work this way.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Final
 
 from msgspec.structs import replace
 
 from muster_protocol.base import features
+from muster_protocol.membership.member import MemberView
 from muster_protocol.programs.exchange import RenewalReply, WorkerRenewal
 from muster_protocol.programs.records import MOVES, PAUSE, SESSIONS, WorkerSession, record_bytes
 from muster_protocol.scheduler.capacity import Shortage
@@ -43,6 +44,7 @@ from muster_protocol.scheduler.rebalancing import Rebalancing
 from muster_protocol.scheduler.replicas import Replicas
 from muster_protocol.scheduler.returning_hosts import ReturningHosts
 from muster_protocol.scheduler.shards import ShardSignals
+from muster_protocol.scheduler.starting_hosts import StartingHosts
 from muster_protocol.scheduler.stored import InstanceKey, PendingPrograms, StoredPrograms
 from muster_protocol.scheduler.survey import Survey
 from muster_protocol.scheduler.trials import Trials, stale_rollouts
@@ -77,14 +79,16 @@ class Director:
         boot_s: float = BOOT_S,
         trials: Trials | None = None,
         images: Images | None = None,
+        members: Callable[[], Iterable[MemberView]] = tuple,
     ) -> None:
-        """`boot_s`: as in `KnownData`. `left`: the nodes that have left for good."""
+        """`boot_s`: as in `KnownData`. `members`: gives the present view of the gossip."""
         self.worker_sessions = WorkerSessions(now=now)
         self._trials = trials or Trials()
         self._images = images or Images()
         self._withdrawals = Withdrawals()
         self._survey = Survey(self.worker_sessions, strategy)
         self._returning = ReturningHosts(self._survey, now=now)
+        self._starting = StartingHosts(self._survey, members)
         self._replicas = Replicas(self.worker_sessions, self._returning, boot_s=boot_s)
         self._evictions = Evictions(self._survey)
         self._former = FormerCluster(self._trials.cluster_version, now=now)
@@ -118,6 +122,7 @@ class Director:
             self._replicas,
             self._trials,
             self._rebalancing,
+            self._starting,
         )
         self._digests: dict[str, bytes] = {}
         """For each session, the digest of the newest orders that were sent or announced to it."""
@@ -225,7 +230,8 @@ class Director:
         plan = Plan(decision)
         plan.make()
         changes += self._evictions.decide(stored, decision, disks)
-        changes += self._trials.decide(decision) + stale_rollouts(stored)
+        starting = self._starting.find(stored, now=now)
+        changes += self._trials.decide(decision, starting) + stale_rollouts(stored)
         duplicated = self._new_duplicates(decision)
         changes += self._tracker.cancel_overdue(pending, hosts, decision.notes, now=now)
         self._tracker.timeouts = self.worker_sessions.timeouts

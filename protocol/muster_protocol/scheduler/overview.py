@@ -294,6 +294,8 @@ class Overview(msgspec.Struct, frozen=True, array_like=True, tag=5):
     """Those of `former_hosts` whose worker a keeper has just heard."""
     copies: dict[NodeId, str] = {}
     """By node without a lease: the `admission` of a copied worker that waits for a volume."""
+    starting: tuple[str, ...] = ()
+    """The names of the hosts whose worker is expected soon (`starting_hosts`)."""
 
 
 OVERVIEWS: Final[Decoder[Overview]] = Decoder(Overview)

@@ -41,6 +41,7 @@ from muster_protocol.scheduler.overview import (
 from muster_protocol.scheduler.placement import Choice
 from muster_protocol.scheduler.rebalancing import Rebalancing
 from muster_protocol.scheduler.replicas import Replicas
+from muster_protocol.scheduler.starting_hosts import StartingHosts
 from muster_protocol.scheduler.stored import StoredPrograms
 from muster_protocol.scheduler.survey import Survey
 from muster_protocol.scheduler.trials import Trials
@@ -68,6 +69,7 @@ class Overviews(msgspec.Struct):
     replicas: Replicas
     trials: Trials
     rebalancing: Rebalancing
+    starting: StartingHosts
     _shared: _SharedList | None = None
 
     def answer(
@@ -151,6 +153,7 @@ class Overviews(msgspec.Struct):
                 for node, session in self.survey.sessions.copies().items()
                 if all(entry.record.node != node for entry in stored.sessions.values())
             },
+            starting=self.starting.find(stored, now=now),
         )
 
     def _lease(self, session: str, stored: StoredPrograms, now: float) -> LeaseView:

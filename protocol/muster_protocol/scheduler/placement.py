@@ -55,7 +55,7 @@ NAMED_MAX: Final = 3
 """A note names no more hosts that have the same reason. `muster explain` names all."""
 
 _PROGRESS: Final = (Code.PULLING, Code.LOAD_BLOCKED, Code.UNCHECKED, Code.CHECK_HANGS, Code.COPYING)
-_AWAITS_HOST: Final = (Code.AWAITS_LAST_HOST, Code.AWAITS_CHOSEN_HOST)
+_AWAITS_HOST: Final = (Code.AWAITS_LAST_HOST, Code.AWAITS_CHOSEN_HOST, Code.HOST_STARTING)
 _TRANSIENT: Final = (*_PROGRESS, *LOADS, *_AWAITS_HOST, Code.CONVERTING, Code.PORT_BUSY)
 
 Strategy = Literal["weighted", "least_connections", "round_robin"]
@@ -192,6 +192,13 @@ def mismatch(program: Program, host_name: str, labels: Mapping[str, str]) -> str
         if labels.get(label) != wanted:
             return f"the host lacks the label {label}={wanted}"
     return ""
+
+
+def awaited_hosts(program: Program, starting: Collection[str], refusal: Reason = "") -> Reason:
+    """The note about those of these starting hosts that may run a program; "" if none may. Their
+    labels are unknown until their workers report. `refusal`: of the other hosts."""
+    names = [name for name in starting if not program.on or name in program.on]
+    return say(Code.HOST_STARTING, host=_listed(names), detail=str(refusal)) if names else ""
 
 
 def excluded(program: Program, host: CandidateHost) -> Reason:

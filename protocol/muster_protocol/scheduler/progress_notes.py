@@ -24,6 +24,7 @@ _WAITS: Final = (
     Code.STILL_LISTED,
     Code.AWAITS_LAST_HOST,
     Code.AWAITS_CHOSEN_HOST,
+    Code.HOST_STARTING,
 )
 
 

@@ -10,15 +10,16 @@ A trial passes when each instance on a responsive host is healthy. It fails when
 - its labels or its list of hosts leave an instance no host to move to;
 - no other host can keep the snapshot for its rollback.
 
-An instance that was interrupted has not failed, so a host that dies is no verdict. The deadline
-counts by the age that a worker reports, so a new leader does not prolong it.
+An instance that was interrupted has not failed, so a host that dies is no verdict. Nor is the
+lack of a host, while one that may run the version is starting. The deadline counts by the age that
+a worker reports, so a new leader does not prolong it.
 """
 
 from __future__ import annotations
 
 import collections
 import posixpath
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from datetime import datetime
 from typing import Final
 
@@ -53,7 +54,13 @@ from muster_protocol.programs.wording import say
 from muster_protocol.scheduler.changes import ClusterSignal, PlannedChange
 from muster_protocol.scheduler.decision import Decision
 from muster_protocol.scheduler.overview import RolloutView
-from muster_protocol.scheduler.placement import Choice, explained, is_refusal, mismatch
+from muster_protocol.scheduler.placement import (
+    Choice,
+    awaited_hosts,
+    explained,
+    is_refusal,
+    mismatch,
+)
 from muster_protocol.scheduler.rollout import (
     has_failures,
     is_replacing,
@@ -118,8 +125,9 @@ class Trials:
             if rollout.state != "untried"
         }
 
-    def decide(self, decision: Decision) -> list[PlannedChange]:
-        """The changes that store new rollouts and verdicts. Call this after `Plan.make`."""
+    def decide(self, decision: Decision, starting: Collection[str]) -> list[PlannedChange]:
+        """The changes that store new rollouts and verdicts. Call this after `Plan.make`.
+        `starting`: the names of the hosts whose worker is expected soon."""
         stored = decision.stored
         changes = []
         before = self._obstacles
@@ -130,7 +138,7 @@ class Trials:
                 change = trial.begin()
             elif trial.has_passed():
                 change = trial.verdict(trial.passed())
-            elif rollout.state == "trial" and (failure := self._failure(trial, before)):
+            elif rollout.state == "trial" and (failure := self._failure(trial, before, starting)):
                 change = self._fail(trial, failure)
             else:
                 change = trial.begin()
@@ -141,11 +149,16 @@ class Trials:
         return [] if stored.is_held else changes
 
     def _failure(
-        self, trial: _Trial, obstacles: Mapping[tuple[str, int, float], float]
+        self,
+        trial: _Trial,
+        obstacles: Mapping[tuple[str, int, float], float],
+        starting: Collection[str],
     ) -> Failure | None:
         """Why a trial has failed by now. `obstacles`: those of the previous decision."""
         now = trial.decision.now
         for failure, timeout_s in trial.failures():
+            if code_of(failure.reason) is Code.NO_HOST and awaited_hosts(trial.program, starting):
+                continue
             key = trial.name, trial.rollout.version, timeout_s
             self._obstacles[key] = obstacles.get(key, now)
             if now - self._obstacles[key] >= timeout_s:

@@ -35,9 +35,6 @@ from muster_protocol.base.wire.framing import Decoder
 from muster_protocol.programs.records import ProgramName, Wall
 from muster_protocol.types import NodeId, UInt
 
-NO_WORKER_TAG: Final = "no-worker"
-"""In a member's metadata: its host has run programs before, but its worker does not run now."""
-
 LINES_MAX: Final = 500
 """Log lines in one message."""
 

@@ -17,6 +17,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from muster_protocol.effects import Effect
+from muster_protocol.membership.member import MemberView
 from muster_protocol.programs import exchange
 from muster_protocol.programs.reasons import Plain
 from muster_protocol.programs.records import FENCES, RESUME, SESSIONS, Fence, record_bytes
@@ -164,10 +165,20 @@ class ProgramCluster(WorkerHosts):
             lambda name, code: self.registry.usage.has_saved(name, code),
         )
         images = Images(self.registry.read)
-        director = Director(now=self.heap.now * rate, boot_s=BOOT_S, trials=trials, images=images)
+        director = Director(
+            now=self.heap.now * rate,
+            boot_s=BOOT_S,
+            trials=trials,
+            images=images,
+            members=self.members,
+        )
         leader = Leader(director, self.stored(), rate, wall_offset_s, host or self.hosts[0])
         self.leaders = [old for old in self.leaders if old.ends_at > self.heap.now] + [leader]
         self._poll(leader)
+
+    def members(self) -> Iterable[MemberView]:
+        """The leader's view of the gossip, which this model lacks."""
+        return ()
 
     def change(self, operation: Operation) -> None:
         """Change the store, as an operator does."""

@@ -10,7 +10,7 @@ from starlette.responses import Response
 
 from muster.client.errors import NotFound, RequestError, Unreachable
 from muster_protocol.access.tokens import without_tokens
-from muster_protocol.control.connection import UNAUTHENTICATED, Code
+from muster_protocol.control.connection import TEMPORARY, UNAUTHENTICATED, Code
 from muster_protocol.errors import MusterError, Refused, UsageError
 
 MESSAGE_CHARACTERS_MAX: Final = 2_000
@@ -51,7 +51,8 @@ class Error(msgspec.Struct, frozen=True):
     what to do, if that is known. `needs`: the missing right, such as `deploy:shop`. `reason`: the
     word with which an agent has refused a call; `failed` if it has raised an exception. `trace_id`:
     of that call, for `muster logs --call`. `traceback`: of the agents whose logs you may read.
-    `w3c_trace_id`: of that call, if the request has a valid `traceparent`."""
+    `w3c_trace_id`: of that call, if the request has a valid `traceparent`. `temporary`: the same
+    request may succeed soon."""
 
     code: str
     message: str
@@ -61,6 +62,7 @@ class Error(msgspec.Struct, frozen=True):
     trace_id: str | msgspec.UnsetType = msgspec.UNSET
     traceback: str | msgspec.UnsetType = msgspec.UNSET
     w3c_trace_id: str | msgspec.UnsetType = msgspec.UNSET
+    temporary: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class ApiError(MusterError):
@@ -88,6 +90,7 @@ def describe(error: MusterError) -> Error:
         trace_id=error.trace_id or msgspec.UNSET,
         traceback=without_tokens(error.remote_traceback) or msgspec.UNSET,
         w3c_trace_id=error.w3c_trace_id or msgspec.UNSET,
+        temporary=details.get(TEMPORARY, msgspec.UNSET),
     )
 
 

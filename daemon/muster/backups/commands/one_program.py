@@ -30,7 +30,7 @@ from muster.postgres.commands import servers
 from muster.scheduler.commands.data_transfer import REPLY_TIMEOUT_S, send_archive
 from muster.scheduler.commands.uploads import uploaded
 from muster.scheduler.commands.volume_status import larger_images
-from muster.scheduler.commands.waiting import NotDone
+from muster.scheduler.commands.waiting import NotDone, until_hosts_started
 from muster.store.commands.contents import Contents, listed, programs_of
 from muster.store.disk.backups import read_backup
 from muster_protocol.base.crypto.keyring import Keyring
@@ -277,11 +277,10 @@ class _Restore:
         if (part := self.manifest.volumes.get(name)) is None:
             return ""
         context = self._context
+        workers = until_hosts_started(context, program.on).hosts
+        drained = [host.name for host in workers if host.is_drained]
         hosts = context.requests.with_timeout(REPLY_TIMEOUT_S).volumes_hosts(name=name).hosts
         home = dict(self._args.rename).get(part.home, part.home)
-        drained = [
-            host.name for host in context.client.programs.list(name).hosts if host.is_drained
-        ]
         host = choose_host(name, program, hosts, size_bytes=part.bytes, first=(home,), last=drained)
         send_archive(context, name, host.node, m.verified(self._backup / m.volume_file(name), part))
         context.client.programs.explain(name)  # so that the hosts inspect their volumes again

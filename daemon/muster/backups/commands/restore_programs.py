@@ -237,6 +237,8 @@ def _place(
 ) -> None:
     """Choose a host for each volume, for the largest first: its former one, else the one that has
     got the fewest."""
+    if due:
+        waiting.until_hosts_started(context)
     used_bytes = collections.Counter[tuple[str, int]]()
     for name in sorted(due, key=lambda name: -manifest.volumes[name].bytes):
         image = due[name].image_rules

@@ -12,7 +12,7 @@ from muster_protocol.effects import Notify
 from muster_protocol.errors import RemoteError, UsageError
 from muster_protocol.health.remedies import Advice, RecoveryStep, advise, remedy
 from muster_protocol.programs.records import DECODERS, DRAINS, Drain, record_bytes
-from muster_protocol.scheduler.databases import why_databases_need
+from muster_protocol.scheduler.databases import objection_to_stop
 from muster_protocol.scheduler.overview import HostView, OverviewRequest
 from muster_protocol.scheduler.stored import items
 from muster_protocol.store.commands import Delete, Done, Put
@@ -105,7 +105,7 @@ class Recovery:
         if overview is None:
             return {}, []
         hosts = {names.get(host.node, host.node): host for host in overview.hosts}
-        return hosts, [name for name in hosts if why_databases_need(overview, names, name)]
+        return hosts, [name for name in hosts if objection_to_stop(overview, names, name).reason]
 
     async def _carry_out(
         self, advice: Advice, leadership: Leadership | None, host: HostView | None

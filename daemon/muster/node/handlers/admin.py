@@ -9,7 +9,7 @@ from muster.blobs.handlers.maintenance import why_blobs_need
 from muster.control.requests import Caller, Handlers
 from muster.node.ports import Ports
 from muster.node.view import KEYS_TAG
-from muster.scheduler.handlers.database_hosts import why_host_is_needed
+from muster.scheduler.handlers.database_hosts import objection_of_databases
 from muster.scheduler.handlers.program_rows import instances_here
 from muster.store.handlers.stored_records import StoredRecords, consistency_of
 from muster_protocol.base import features
@@ -79,7 +79,7 @@ class AdminHandlers(Handlers[Ports]):
             return "it does not belong to a cluster yet", True
         if len(self._node.members()) > 1 and (reason := await why_blobs_need(self._node, me)):
             return f"{reason}: see muster blobs, or first muster drain {self._node.name}", False
-        if reason := await why_host_is_needed(self._node, self._node.name):
+        if reason := (await objection_of_databases(self._node, self._node.name)).reason:
             return reason, False
         leader = consistency.leader()
         members = {member.id: member for member in self._node.members()}

@@ -116,7 +116,11 @@ def _settings(args: argparse.Namespace, base: d.Settings) -> d.Settings:
 
 
 def _new(args: argparse.Namespace, context: Context) -> dict[str, Program]:
-    hosts = [each.name for each in context.client.programs.list().hosts if not each.is_drained]
+    listed = context.client.programs.list()
+    named = args.on or _former_hosts(context, args.name)
+    if named or sum(not each.is_drained for each in listed.hosts) < d.SERVERS_MIN:
+        listed = waiting.until_hosts_started(context, named)
+    hosts = [each.name for each in listed.hosts if not each.is_drained]
     directory = os.path.normpath(args.data or f"{d.DIRECTORY}/{args.name}")
     version = _newest_version() if args.pg_version is None else args.pg_version
     settings = _settings(args, d.Settings(directory=directory, version=version))
@@ -124,7 +128,7 @@ def _new(args: argparse.Namespace, context: Context) -> dict[str, Program]:
     if is_local and settings.address:
         raise UsageError("these hosts share one machine and its ports: leave out --address")
     user = args.user or (getpass.getuser() if is_local and os.geteuid() else d.USER)
-    on = tuple(dict.fromkeys(args.on or _former_hosts(context, args.name) or sorted(hosts)))
+    on = tuple(dict.fromkeys(named or sorted(hosts)))
     return d.declarations(args.name, settings, user=user, on=on)
 
 
@@ -173,11 +177,12 @@ def _fitting_hosts(
 
 def _lacks(context: Context, name: str, hosts: Sequence[str]) -> dict[str, str]:
     """Why each of these hosts cannot run a server, without those that can."""
+    slow = Code.CHECK_HANGS, Code.HOST_STARTING
     deadline = waiting.now() + CHECK_TIMEOUT_S
     while True:
         choices = waiting.call_with_retry(context, context.client.programs.explain, name).choices
         reasons = {each.name: each.reason for each in choices if each.name in hosts}
-        is_busy = any(is_awaited(x) or code_of(x) is Code.CHECK_HANGS for x in reasons.values())
+        is_busy = any(is_awaited(x) or code_of(x) in slow for x in reasons.values())
         if not is_busy or waiting.now() > deadline:
             return {x: str(reason) for x in hosts if (reason := reasons.get(x, NO_WORKER))}
         waiting.sleep(None)

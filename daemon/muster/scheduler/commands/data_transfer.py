@@ -177,6 +177,8 @@ def run_import(args: argparse.Namespace, context: Context) -> int:
         raise UsageError(f"{name} runs: muster stop {name}")
     rest = parts_of(args.file)
     parts = itertools.chain([next(rest, b"")], rest)  # a missing file is reported before all else
+    to = context.client.info(args.to).member.name if args.to is not None else ""
+    waiting.until_hosts_started(context, [to] if to else program.on)
     replies = context.requests.with_timeout(REPLY_TIMEOUT_S).volumes_hosts(name=name).hosts
     hosts = {host.node: host for host in replies}
     has_old_worker = FailureKind.OLD_WORKER in failure_kinds(hosts[result.here].why_not)
@@ -184,7 +186,6 @@ def run_import(args: argparse.Namespace, context: Context) -> int:
     metadata = local_volume(result) if is_local else None
     if metadata is not None:
         hosts[result.here] = VolumeHostRow(node=result.here, labels=dict(program.labels))
-    to = context.client.info(args.to).member.name if args.to is not None else ""
     candidates = [host for host in hosts.values() if to in ("", host.node)]
     drained = [host.name for host in listed.hosts if host.is_drained]
     node = choose_host(name, program, candidates, first=(result.here,), last=drained).node

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from muster.control.cli import render
@@ -102,18 +103,20 @@ def _move(args: argparse.Namespace, context: Context) -> int:
 
 
 def _begin_move(context: Context, name: str, *, to: str, slot: str) -> MoveResult:
-    """Ask for a move. A daemon of an earlier release refuses it while that host gets ready, so this
-    repeats the request. Errors: as `Client.call`; NotDone if the host does not get ready."""
+    """Ask for a move. The daemon refuses it while that host starts, and one of an earlier release
+    also while it gets ready, so this repeats the request. Errors: as `Client.call`; NotDone if the
+    host does not get ready."""
     from muster.client.errors import Conflict
     from muster.scheduler.commands import waiting
     from muster.scheduler.commands.progress import Activity, Reporter
     from muster_protocol.scheduler.progress_notes import step_of
 
+    move = partial(context.client.programs.move, name, to=to, instance=slot)
     reporter = Reporter(context)
     began = waiting.now()
     while True:
         try:
-            result = context.client.programs.move(name, to=to, instance=slot)
+            result = waiting.until_accepted(context, move, name)
         except Conflict as error:
             server = context.client.server
             is_older = server is None or not features.CAUSES.in_control(server.minor)
@@ -292,6 +295,13 @@ def _without_replica(context: Context, host: str, listed: ProgramsResult) -> lis
 def _drain(args: argparse.Namespace, context: Context) -> int:
     from muster.scheduler.commands.drained_blobs import until_blobs_copied
     from muster.scheduler.commands.drained_databases import committing_on, until_committing
+    from muster.scheduler.commands.waiting import until_accepted
+
+    def begin() -> list[str]:
+        """Returns the databases that have to commit without the host."""
+        databases = [] if args.no_vote else committing_on(context, host, listed)
+        context.client.programs.drain(args.node, until_boot=args.until_boot, vote=not args.no_vote)
+        return databases
 
     context.require("hosts.drain")
     host = context.client.info(args.node).member.name
@@ -310,10 +320,7 @@ def _drain(args: argparse.Namespace, context: Context) -> int:
         context.terminal.note(f"no other host has the data of {', '.join(bound)}")
         if not args.yes and not context.is_confirmed(f"Stop {', '.join(bound)}?"):
             return Exit.FAILED
-    vote = not args.no_vote
-    databases = committing_on(context, host, listed) if vote else []
-    context.client.programs.drain(args.node, until_boot=args.until_boot, vote=vote)
-    until_committing(context, host, databases)
+    until_committing(context, host, until_accepted(context, begin))
     for name in bound:
         context.client.programs.stop(name)
     if bound:

@@ -127,6 +127,10 @@ def _noted(row: ProgramRow, instance: InstanceRow) -> Activity | None:
         )
     if is_database_address(row.program) and code_of(instance.reason) is Code.NO_OTHER_HOST:
         return Activity(name=name, text="waiting for the next primary", detail=instance.note)
+    if code_of(instance.reason) is Code.HOST_STARTING:
+        return Activity(
+            name=name, text=instance.note, detail=f"so far: {detail_of(instance.reason)}"
+        )
     is_in_image = row.program is not None and row.program.image_rules is not None
     size = instance.volume_bytes
     step = step_of(instance.reason, pulling=instance.pulling, size_bytes=size)

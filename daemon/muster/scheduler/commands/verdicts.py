@@ -24,7 +24,8 @@ from muster.scheduler.commands.progress import (
     activity_of,
     unhealthy,
 )
-from muster.scheduler.commands.waiting import NotDone, Progress, Stall
+from muster.scheduler.commands.waiting import NotDone, Progress, Recheck, Stall
+from muster_protocol.programs.reasons import Code
 from muster_protocol.programs.removal import removal_warning, rollback_warning
 from muster_protocol.programs.rollouts import UP_S
 from muster_protocol.programs.side_members import side_members
@@ -60,19 +61,36 @@ class Start:
         self._version = 0
         self._slots = slots
         self._stall = Stall()
+        self._host_stall = Stall()
         self._rolled_back: NotDone | None = None
         """Why the new version has failed, while the good one starts again."""
+        self._refused: ProgramRow | None = None
+        """The state in which the wait has ended for lack of a host."""
 
-    def update(self, context: Context, row: ProgramRow | None) -> list[Activity]:
-        """Take the program's newest state. Returns what is under way for it."""
+    def update(self, context: Context, result: ProgramsResult) -> list[Activity]:
+        """Take the newest state of the programs. Returns what is under way for this one."""
+        row = next((each for each in result.programs if each.name == self.name), None)
+        awaited = waiting.awaited_everywhere(result, [row] if row else [])
+        if awaited and not self._host_stall.is_too_long(awaited, now=waiting.now()):
+            return awaited
         try:
             current = self._follow(context, row)
         except NotDone as error:
             self._end(error)
+            is_final = self._rolled_back is not None or not error.is_about_hosts
+            self._refused = None if is_final else row
             return []
         if current is None:
             self._end(None, row)
         return current or []
+
+    def resume_if_outdated(self, context: Context, recheck: Recheck) -> None:
+        """Go on waiting if the wait has ended with a refusal that no longer holds."""
+        if self._refused is not None and recheck.is_outdated(context, self._refused):
+            self._refused = None
+            self.is_over = False
+            self.error = None
+            self._stall = Stall()
 
     def _end(self, error: NotDone | None, row: ProgramRow | None = None) -> None:
         self.is_over = True
@@ -97,8 +115,10 @@ class Start:
         if rollout is None or rollout.state == "healthy":
             return self._by_own_rule(context, row)
         self._has_seen_trial |= rollout.state == "trial"
-        # The cause of a failure from before this command may be fixed by now.
-        if rollout.state == "trial" or (not self._has_seen_trial and _may_recover(row, rollout)):
+        # The cause of a refusal, or of a failure from before this command, may be gone by now.
+        had_no_host = rollout.cause is not None and rollout.cause.code == Code.NO_HOST
+        may_be_outdated = had_no_host or not self._has_seen_trial
+        if rollout.state == "trial" or (may_be_outdated and _may_recover(row, rollout)):
             return self._on_trial(context, row, rollout)
         error = _failed_rollout(context, row, rollout)
         if rollout.state != "rolled-back":
@@ -186,18 +206,18 @@ def until_all_over(context: Context, starts: Sequence[Start]) -> ProgramsResult:
     Returns the last answer."""
     name = starts[0].name if len(starts) == 1 else ""
     reporter = Reporter(context)
+    recheck = Recheck()
     try:
         while True:
             result = waiting.call_with_retry(
                 context, context.client.programs.list, name, reporter=reporter
             )
-            rows = {row.name: row for row in result.programs}
+            recheck.watch(result)
             pending = [start for start in starts if not start.is_over]
-            current = [
-                activity
-                for start in pending
-                for activity in start.update(context, rows.get(start.name))
-            ]
+            current = [activity for start in pending for activity in start.update(context, result)]
+            if all(start.is_over for start in starts):  # one start may remove another's refusal
+                for start in starts:
+                    start.resume_if_outdated(context, recheck)
             if all(start.is_over for start in starts):
                 return result
             if failed := [start.name for start in starts if start.error is not None]:

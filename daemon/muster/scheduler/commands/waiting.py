@@ -3,15 +3,20 @@ moved, a host is empty. `verdicts` waits for programs that start.
 
 A daemon answers as soon as the change is stored, but users want to know the outcome. So a command
 waits as long as something is under way (`progress`). Ctrl-C ends only the waiting.
+
+A refusal ends the wait only if it is permanent and current. A temporary one has the code of a step
+(`step_of`), or `TEMPORARY` in its details. `Recheck` finds out whether one is outdated.
 """
 
 from __future__ import annotations
 
+import math
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Final, Literal, TypeVar
 
 from muster.client.errors import (
+    Conflict,
     Forbidden,
     NotFound,
     NotQuorate,
@@ -23,12 +28,21 @@ from muster.control.cli import render
 from muster.control.cli.context import Exit, exit_of, hint_of
 from muster.scheduler.commands import retries
 from muster.scheduler.commands.local_hints import file_hint, joined
-from muster.scheduler.commands.progress import Activity, Reporter, activities, activity_of
+from muster.scheduler.commands.progress import (
+    REPLY_TIMEOUT_S,
+    Activity,
+    Reporter,
+    activities,
+    activity_of,
+)
 from muster_protocol.control.bases import DoneResult
+from muster_protocol.control.connection import TEMPORARY
 from muster_protocol.errors import LocalError
 from muster_protocol.programs.postgres.declaration import is_database_address
-from muster_protocol.programs.reasons import FAILED_BUILDS, Code, code_of
+from muster_protocol.programs.reasons import FAILED_BUILDS, LOADS, Code, code_of
+from muster_protocol.programs.wording import say
 from muster_protocol.programs.workloads import is_group
+from muster_protocol.scheduler.placement import awaited_hosts
 from muster_protocol.scheduler.progress_notes import step_of
 from muster_protocol.units import short_duration
 
@@ -99,6 +113,38 @@ class Stall:
         return now - self._advanced_at > max(each.timeout_s for each in current)
 
 
+class Recheck:
+    """Lets the hosts check refused programs again before a command gives up.
+
+    Hosts repeat their checks only every few seconds. So a refusal may be older than the change that
+    has removed its cause, such as the start of the front that an address follows.
+    """
+
+    def __init__(self) -> None:
+        self._current: set[str] = set()
+        """The programs that the hosts have checked during this wait."""
+
+    def watch(self, result: ProgramsResult) -> None:
+        """Take each reply. A pull or a load that fails now is not repeated: it may take minutes."""
+        for row, instance in instances_of(result):
+            if code_of(instance.reason) in (Code.PULLING, *LOADS):
+                self._current.add(row.name)
+
+    def is_outdated(self, context: Context, row: ProgramRow) -> bool:
+        """Whether the hosts no longer refuse an instance that they refuse in this row."""
+        # The leader withholds `is_refused` for a moment whenever any host's reply changes.
+        before = [x for x in row.copies if x.is_refused or code_of(x.reason) is Code.NO_HOST]
+        if not before or row.name in self._current:
+            return False
+        self._current.add(row.name)
+        try:
+            _until_checked(context, row.name, (Code.UNCHECKED,))
+        except NotFound:
+            return True  # the next poll reports its removal
+        after = call_with_retry(context, context.client.programs.list, row.name)
+        return sum(instance.is_refused for _, instance in instances_of(after)) < len(before)
+
+
 def now() -> float:
     """The time by which all waits are measured."""
     return time.monotonic()
@@ -139,6 +185,45 @@ def call_with_retry(
         reporter.clear()
 
 
+def until_accepted(context: Context, request: Callable[[], R], name: str = "") -> R:
+    """Return `request()`, and repeat it while its refusal is temporary. `name`: of the program.
+    Errors: as `Client.call`."""
+    reporter = Reporter(context)
+    deadline = now() + REPLY_TIMEOUT_S
+    try:
+        while True:
+            try:
+                return request()
+            except Conflict as error:
+                if not error.details.get(TEMPORARY):
+                    raise
+                if now() > deadline:
+                    error.hint = f"nothing has changed in {short_duration(REPLY_TIMEOUT_S)}"
+                    raise
+                reporter.show([Activity(name=name, text=f"not yet: {error}")], now=now())
+            sleep(None)
+    finally:
+        reporter.clear()
+
+
+def until_hosts_started(context: Context, names: Collection[str] = ()) -> ProgramsResult:
+    """Wait while one of these hosts, or any host, is starting. The leader limits that time for each
+    of them. Returns the last reply."""
+    reporter = Reporter(context)
+    deadline = now() + REPLY_TIMEOUT_S
+    try:
+        while True:
+            result = context.client.programs.list()
+            awaited = [each for each in result.starting_hosts if not names or each in names]
+            if not awaited or now() > deadline:
+                return result
+            note = say(Code.HOST_STARTING, host=", ".join(awaited))
+            reporter.show([Activity(name="", text=note.text)], now=now())
+            sleep(result)
+    finally:
+        reporter.clear()
+
+
 def until(
     context: Context,
     classify: Callable[[ProgramsResult], Progress],
@@ -151,27 +236,47 @@ def until(
     activities of the instances there count."""
     reporter = Reporter(context)
     stall = Stall()
+    recheck = Recheck()
     try:
         while True:
             result = call_with_retry(context, context.client.programs.list, name, reporter=reporter)
             progress = classify(result)
-            if progress in ("done", "refused"):
-                return result, progress == "done"
-            current = activities(instances_of(result, host))
+            if progress == "done":
+                return result, True
+            recheck.watch(result)
+            instances = list(instances_of(result, host))
+            current = activities(instances) + awaited_everywhere(
+                result, () if host else result.programs
+            )
             if progress == "busy":
                 stall = Stall()
-            elif stall.is_too_long(current, now=now()):
-                return result, False
+            elif progress == "refused" or stall.is_too_long(current, now=now()):
+                if not any(recheck.is_outdated(context, row) for row, _ in instances):
+                    return result, False
+                stall = Stall()
             reporter.show(current, now=now())
             meanwhile(result)
     finally:
         reporter.clear()
 
 
+def awaited_everywhere(result: ProgramsResult, rows: Iterable[ProgramRow]) -> list[Activity]:
+    """The waits for starting hosts of those programs that run everywhere, and have no host yet.
+    A starting host has no instance whose note could say so."""
+    return [
+        Activity(name=row.name, text=str(note))
+        for row in rows
+        if row.program is not None and row.program.is_wanted and row.program.everywhere
+        if all(instance.is_refused for instance in row.copies)
+        if (note := awaited_hosts(row.program, result.starting_hosts))
+    ]
+
+
 def ask_hosts(context: Context, name: str) -> ExplainResult:
     """Ask all hosts about a program. If only one can run it, a note says so. Errors:
     NotDone if none can."""
-    result = _until_built(context, name)
+    # Once the packages are installed on all hosts, a failover needs no index.
+    result = _until_checked(context, name, (Code.BUILDING,))
     if step_of(result.reason) is not None:  # an older daemon takes that for a refusal
         return result
     if result.is_refused:
@@ -185,19 +290,16 @@ def ask_hosts(context: Context, name: str) -> ExplainResult:
     return result
 
 
-def _until_built(context: Context, name: str) -> ExplainResult:
-    """The hosts' answers, once none of them installs the program's packages any more. From then on,
-    a failover needs no index. The workers limit the time."""
+def _until_checked(context: Context, name: str, pending: Collection[Code]) -> ExplainResult:
+    """The hosts' fresh replies, once none of them has a `pending` code, or the time for it has
+    passed. A starting host is awaited only if no other one can run the program."""
     reporter = Reporter(context)
+    deadline = now() + REPLY_TIMEOUT_S
     try:
         while True:
             result = call_with_retry(context, context.client.programs.explain, name)
-            current = [
-                Activity(name=name, text=f"{each.name} is {each.why_not}", topic=each.name)
-                for each in sorted(result.choices, key=lambda choice: choice.name)
-                if code_of(each.reason) is Code.BUILDING
-            ]
-            if not current:
+            current = _checks_under_way(name, result, pending)
+            if all(now() > deadline and each.timeout_s < math.inf for each in current):
                 return result
             reporter.show(current, now=now())
             sleep(None)
@@ -206,6 +308,24 @@ def _until_built(context: Context, name: str) -> ExplainResult:
         raise
     finally:
         reporter.clear()
+
+
+def _checks_under_way(
+    name: str, result: ExplainResult, pending: Collection[Code]
+) -> list[Activity]:
+    is_running = any(instance.node for instance in result.program.copies)
+    has_host = is_running or not all(choice.why_not for choice in result.choices)
+    current = []
+    for choice in sorted(result.choices, key=lambda choice: choice.name):
+        code = code_of(choice.reason)
+        if code is Code.HOST_STARTING and not has_host:
+            current.append(Activity(name=name, text=choice.why_not))
+        elif code is Code.BUILDING and code in pending:  # the workers limit the time
+            text = f"{choice.name} is {choice.why_not}"
+            current.append(Activity(name=name, text=text, topic=choice.name, timeout_s=math.inf))
+        elif code in pending:
+            current.append(Activity(name=name, text=f"waiting for the check of {choice.name}"))
+    return current
 
 
 def note_interruption(context: Context, reporter: Reporter, name: str) -> None:

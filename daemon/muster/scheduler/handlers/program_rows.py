@@ -53,7 +53,14 @@ from muster_protocol.scheduler.overview import (
     gpus_in_use,
     with_member_jobs,
 )
-from muster_protocol.scheduler.placement import NO_WORKER, Choice, is_refusal, mismatch, reasons
+from muster_protocol.scheduler.placement import (
+    NO_WORKER,
+    Choice,
+    awaited_hosts,
+    is_refusal,
+    mismatch,
+    reasons,
+)
 from muster_protocol.types import NodeId
 from muster_protocol.volumes.start_rules import FORMER
 
@@ -122,6 +129,7 @@ class ProgramRows:
             is_held=self._overview.is_held,
             is_store_full=self._overview.is_store_full,
             former_hosts=sorted(map(self._name, self._overview.former_hosts)),
+            starting_hosts=list(self._overview.starting),
             programs=[self.program(name, key) for name in names if only in ("", name)],
             hosts=[
                 self._host_row(host)
@@ -202,6 +210,8 @@ class ProgramRows:
         for name in sorted(absent - {choice.name for choice in evaluated}):
             is_alive = members.get(name) is MemberState.ALIVE
             reason = NO_WORKER if is_alive else say(Code.UNRESPONSIVE)
+            if name in self._overview.starting:
+                reason = awaited_hosts(self._overview.programs[program], [name]) or reason
             evaluated.append(Choice(NodeId(""), name, reason, 0.0))
         return evaluated
 
@@ -334,6 +344,8 @@ class ProgramRows:
         note = note if lease is None else problem
         if state == "scheduled" and program and program.at_boot and not program.is_paused:
             note = Plain(f"it runs after the next boot of {self._name(NodeId(view.slot))}")
+        awaited = self._awaited(view, program)
+        note = awaited or note
         code = code_of(note)
         return InstanceRow(
             copy=view.slot,
@@ -348,13 +360,19 @@ class ProgramRows:
             ended=self._ended(allocation.ended) if allocation.ended is not None else None,
             note=str(note),
             cause=cause_of(note),
-            is_refused=view.is_refused,
+            is_refused=view.is_refused and not awaited,
             is_leaving=view.epoch in self._leaving,
             gpus=allocation.gpus if view.epoch else 0,
             pulling=list(self._overview.pulling.get(view.name, ())) if code is Code.PULLING else [],
             **(self._copied(view.name) if final_note or code is Code.COPYING else {}),
             **(_metrics(view.state) if view.state is not None and view.epoch else {}),
         )
+
+    def _awaited(self, view: InstanceView, program: Program | None) -> Reason:
+        """The note for an instance that the present hosts refuse, but a starting one may take."""
+        if program is None or program.everywhere or not view.is_refused:
+            return ""
+        return awaited_hosts(program, self._overview.starting, view.reason)
 
     def _copied(self, name: str) -> dict[str, Any]:
         """How far the volume of a program is copied, by the names of `InstanceRow`."""

@@ -7,7 +7,7 @@ The leader sees the change and does the rest. What runs where, the leader alone 
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Collection
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from muster.agents.handlers import stored_tasks
 from muster.control.requests import Caller
 from muster.scheduler.handlers.call_logs import call_logs
-from muster.scheduler.handlers.database_hosts import why_host_is_needed
+from muster.scheduler.handlers.database_hosts import objection_of_databases
 from muster.scheduler.handlers.images import restart_with_moved_tags
 from muster.scheduler.handlers.leader import OVERVIEW_TIMEOUT_S, LeaderHandlers
 from muster.scheduler.handlers.member_jobs import change_job, read_job
@@ -42,6 +42,7 @@ from muster_protocol.base import features
 from muster_protocol.base.wire.framing import Decoder
 from muster_protocol.control import programs as p
 from muster_protocol.control.bases import DoneResult, NoParams
+from muster_protocol.control.connection import TEMPORARY
 from muster_protocol.control.visibility import within_one_reply
 from muster_protocol.errors import Refused, UsageError
 from muster_protocol.membership.member import resolve_member
@@ -98,7 +99,7 @@ from muster_protocol.scheduler.overview import (
     is_gated,
     unfenced,
 )
-from muster_protocol.scheduler.placement import NO_WORKER, is_refusal
+from muster_protocol.scheduler.placement import NO_WORKER, awaited_hosts, is_refusal
 from muster_protocol.scheduler.replicas import ON_TRIAL
 from muster_protocol.scheduler.stored import no_program
 from muster_protocol.types import NodeId
@@ -367,6 +368,8 @@ class ProgramHandlers(LeaderHandlers):
             raise UsageError(f"which instance of {name}? It has {', '.join(instances) or 'none'}")
         if not params.to:
             params = replace(params, to=self._best_host(overview, instances[slot]))
+        if params.to in overview.starting:
+            _refuse_for_now(program, [params.to])
         choices = choices_now(overview, name)
         choice = next((c for c in choices if params.to in (c.name, c.node)), None)
         if choice is None:  # the leader knows no worker on that host
@@ -422,6 +425,7 @@ class ProgramHandlers(LeaderHandlers):
         eligible = [c for c in choices if not (is_refusal(c.why_not) or is_busy(c.why_not))]
         others = [c for c in eligible if c.node != instance.allocation.node]
         if not others:
+            _refuse_for_now(overview.programs[instance.name], overview.starting)
             raise Refused("conflict", f"no other host can run {instance.name} now")
         return min(others, key=lambda choice: (bool(choice.why_not), choice.name in slow)).name
 
@@ -485,13 +489,18 @@ class ProgramHandlers(LeaderHandlers):
                 raise Refused("conflict", f"{params.node} runs no programs, so it is empty")
             drain = Drain(boot=host.boot)
         name = self._node.names()[node]
-        voting = self._node.voting
-        reason = await why_host_is_needed(self._node, name) if params.vote else ""
-        if params.vote and (reason := reason or await voting.objection("drain", name)):
-            raise Refused("conflict", f"{reason} (--no-vote drains {name} all the same)")
+        if params.vote:
+            await self._check_drain(name)
         self._audit.command(caller, "drain", {"node": node, "until_boot": params.until_boot})
         await StoredRecords(self._node).write(DRAINS + node, record_bytes(drain))
         return DoneResult(message=f"the programs leave {params.node}")
+
+    async def _check_drain(self, host: str) -> None:
+        """Errors: Refused if a database needs this host, or another host objects."""
+        reason, is_temporary = await objection_of_databases(self._node, host)
+        if reason := reason or await self._node.voting.objection("drain", host):
+            message = f"{reason} (--no-vote drains {host} all the same)"
+            raise Refused("conflict", message, {TEMPORARY: True} if is_temporary else None)
 
     async def hosts_undrain(self, params: p.UndrainParams, caller: Caller) -> DoneResult:
         node = resolve_member(self._node.members(), params.node)
@@ -582,6 +591,12 @@ class ProgramHandlers(LeaderHandlers):
             cluster = self._node.cluster_identity.cluster
             return node, cluster, f"the former worker of {host} counts as ended"
         return node, overview.copies[node], f"{host} gets a lease, with the volumes that it has"
+
+
+def _refuse_for_now(program: Program, starting: Collection[str]) -> None:
+    """Errors: a temporary Refused if one of these starting hosts may run the program."""
+    if awaited := awaited_hosts(program, starting):
+        raise Refused("conflict", str(awaited), {TEMPORARY: True})
 
 
 def _still_heard(host: str) -> Refused:

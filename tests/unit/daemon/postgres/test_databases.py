@@ -184,9 +184,32 @@ async def test_each_way_to_lose_commits_or_redundancy_is_a_problem(site: Site) -
 
 async def test_a_drain_leaves_two_current_servers(site: Site) -> None:
     await site.daemon.ask("hosts.drain", node=site.hosts[2])
-    with pytest.raises(Refused, match="needs two current servers"):
+    with pytest.raises(Refused, match="needs two current servers") as refused:
         await site.daemon.ask("hosts.drain", node=site.hosts[0])
+    assert not refused.value.details
     await site.daemon.ask("hosts.drain", node=site.hosts[0], vote=False)
+
+
+@pytest.mark.parametrize(
+    ("standbys", "is_paused", "is_host_dead", "is_temporary"),
+    [
+        (("streaming", "streaming"), False, False, True),
+        (("synchronous", "behind"), False, False, True),
+        (("synchronous",), False, False, True),
+        (("synchronous",), False, True, False),
+        (("synchronous", "streaming"), True, False, False),
+    ],
+)
+async def test_a_refused_drain_is_temporary_while_a_standby_returns(
+    site: Site, standbys, is_paused, is_host_dead, is_temporary
+) -> None:
+    await site.serve(*standbys, is_paused=is_paused)
+    if is_host_dead:
+        site.daemon.cluster.end_worker(site.daemon.cluster.hosts[2])
+        site.daemon.run(15.0)
+    with pytest.raises(Refused, match="the database db") as refused:
+        await site.daemon.ask("hosts.drain", node=site.hosts[0])
+    assert refused.value.details.get("temporary", False) == is_temporary
 
 
 @pytest.mark.slow

@@ -358,6 +358,21 @@ def test_a_drain_waits_until_a_database_commits_again(
     assert len(daemon.params("hosts.undrain")) == code
 
 
+@pytest.mark.parametrize(
+    ("details", "refusals", "code", "waited_s"),
+    [({"temporary": True}, 10, 0, 20), ({"temporary": True}, 99, 8, 122), ({}, 10, 8, 0)],
+)
+def test_a_drain_waits_for_a_limited_time_while_its_refusal_is_temporary(
+    at, daemon, clock, details, refusals, code, waited_s
+):
+    refused = replace(refusal(Code.CONFLICT, "db has no standby yet"), details=details)
+    daemon.answers("hosts.drain", *[refused] * refusals, DoneResult(message=""))
+    daemon.answers("programs.list", web(on("n1")))
+    outcome = at("drain", "n2")
+    assert (outcome.code, clock.now) == (code, waited_s)
+    assert ("not yet: db has no standby yet" in outcome.stderr) == bool(details)
+
+
 def test_a_drain_is_no_crash_of_a_program_that_has_failed_before(
     at: Muster, daemon: FakeDaemon
 ) -> None:

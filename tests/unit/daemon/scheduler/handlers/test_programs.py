@@ -44,9 +44,9 @@ from muster_protocol.programs.schedule import delay_of
 from muster_protocol.scheduler.overview import InstanceView, Overview
 from muster_protocol.scheduler.problems import WAITING_S, problems_of_programs
 from muster_protocol.scheduler.secret_files import contents
+from muster_protocol.scheduler.starting_hosts import NO_WORKER_TAG
 from muster_protocol.store.commands import Get, List, Put
 from muster_protocol.store.versions import MemberVersion
-from muster_protocol.worker.messages import NO_WORKER_TAG
 from testkit.program_cluster import KEYS, ME, ProgramsDaemon
 
 SERVE = ("serve",)

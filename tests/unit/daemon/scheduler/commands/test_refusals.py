@@ -1,0 +1,149 @@
+"""A command ends only on a refusal that is permanent and current. The handlers, the leader and the
+workers are the real ones."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+
+from muster_protocol.base.wire.membership import MemberState, NodeMeta
+from muster_protocol.scheduler.starting_hosts import HOST_START_TIMEOUT_S, NO_WORKER_TAG
+from testkit.commandline import muster
+from testkit.program_cluster import ProgramsDaemon
+
+AWAITS_H2 = "waiting for muster-worker to start on h2"
+ONLY_H2 = "--", "only", "h2"
+
+
+class Site:
+    def __init__(self, daemon):
+        self.programs = ProgramsDaemon()
+        self.programs.answer_at(daemon)
+        self.cluster = self.programs.cluster
+        self.heap = self.cluster.heap
+        self._environ = {"MUSTER_SOCKET": str(daemon.path), "TZ": "UTC"}
+
+    def muster(self, *argv):
+        """The outcome of a command, and how long it has taken."""
+        began = self.heap.now
+        return muster(*argv, environ=self._environ), self.heap.now - began
+
+    def boot(self, *numbers, worker_after_s=None):
+        """The daemons of these hosts have just started, and their workers come later."""
+        hosts = [self.cluster.hosts[number] for number in numbers]
+        for host in hosts:
+            self.cluster.end_worker(host)
+        self.programs.run(15.0)
+        self.cluster.gossip = [self.member(host, since=self.heap.now) for host in hosts]
+        for host in hosts if worker_after_s else ():
+            self.heap.at(worker_after_s, self.cluster.start_worker, host)
+
+    def member(self, host, *, since):
+        name = self.cluster.names[host.node]
+        since *= self.cluster.leader.rate
+        return SimpleNamespace(
+            id=host.node, name=name, state=MemberState.ALIVE, since=since, meta=NodeMeta()
+        )
+
+
+@pytest.fixture
+def site(daemon, monkeypatch):
+    made = Site(daemon)
+    clock = SimpleNamespace(sleep=made.programs.run, monotonic=lambda: made.heap.now)
+    monkeypatch.setattr("muster.scheduler.commands.waiting.time", clock)
+    monkeypatch.setattr("muster.scheduler.commands.job_streams.time", clock)
+    return made
+
+
+@pytest.mark.parametrize(
+    ("hosts", "options"),
+    [
+        ((2,), ("--on", "h2", "--", "serve")),
+        ((2,), ONLY_H2),
+        ((2,), ("--replicas", "3", "--", "serve")),
+        ((2,), ("--everywhere", "--on", "h2", "--", "serve")),
+        ((2,), ("--once", "--on", "h2", "--", "exit", "0", "1")),
+        ((2,), ("--cron", "@daily", *ONLY_H2)),
+        ((0, 1, 2), ("--", "serve")),
+        ((0, 1, 2), ("--everywhere", "--", "serve")),
+        ((0, 1, 2), ("--everywhere", "--once", "--", "exit", "0", "1")),
+    ],
+)
+def test_run_waits_for_a_host_that_is_starting(site, hosts, options):
+    site.boot(*hosts, worker_after_s=20.0)
+    outcome, took_s = site.muster("run", "--name", "web", *options)
+    assert (outcome.code, 20.0 < took_s < 30.0) == (0, True), outcome.stderr
+    assert "waiting for muster-worker to start on h" in outcome.stderr
+
+
+@pytest.mark.parametrize("argv", [("move", "web", "--to", "h2"), ("move", "web"), ("drain", "h0")])
+def test_a_move_waits_for_a_host_that_is_starting(site, argv):
+    site.muster("run", "--name", "web", "--on", "h0,h2", "--prefer", "h0", "--", "serve")
+    site.boot(2, worker_after_s=20.0)
+    outcome, _ = site.muster(*argv)
+    assert (outcome.code, AWAITS_H2 in outcome.stderr) == (0, True), outcome.stderr
+    assert site.muster("where", "web")[0].out.startswith("h2")
+
+
+def test_the_leader_rolls_nothing_back_for_lack_of_a_host_that_is_starting(site):
+    run = "run", "--name", "web", "--replace", "--on-failure", "rollback"
+    assert site.muster(*run, "--on", "h0", "--", "serve")[0].code == 0
+    site.boot(2, worker_after_s=20.0)
+    outcome, _ = site.muster(*run, "--on", "h2", "--", "serve")
+    assert (outcome.code, outcome.out) == (0, "web runs on h2\n"), outcome.stderr
+
+
+def test_a_host_that_never_gets_a_worker_is_awaited_only_for_a_while(site):
+    site.boot(2)
+    outcome, took_s = site.muster("run", "--name", "web", *ONLY_H2)
+    assert (outcome.code, HOST_START_TIMEOUT_S < took_s < HOST_START_TIMEOUT_S + 5) == (1, True)
+    assert f"{AWAITS_H2} (so far: no host can run it: there is no program" in outcome.stderr
+    assert "web waits: no host can run it: there is no program `only`" in outcome.stderr
+
+
+@pytest.mark.parametrize(
+    ("options", "member"),
+    [
+        (("--on", "h0,h1"), {}),
+        ((), {"meta": NodeMeta(witness=True)}),
+        ((), {"state": MemberState.FAILED}),
+        ((), {"since": -HOST_START_TIMEOUT_S, "meta": NodeMeta(tags={NO_WORKER_TAG: ""})}),
+    ],
+    ids=["excluded", "witness", "dead", "its worker was stopped"],
+)
+def test_a_permanent_refusal_ends_the_command_promptly(site, options, member):
+    site.boot(2)
+    vars(site.cluster.gossip[0]).update(member)
+    outcome, took_s = site.muster("run", "--name", "web", *options, "--", "missing")
+    assert (outcome.code, took_s < 5.0) == (1, True)
+    assert AWAITS_H2 not in outcome.stderr
+
+
+def test_a_job_waits_for_a_worker_that_restarts(site):
+    site.boot(2, worker_after_s=8.0)
+    site.cluster.gossip[0].since = -HOST_START_TIMEOUT_S
+    job = "run", "--name", "job", "--once", "--on", "h2", "--", "exit", "0", "1"
+    assert site.muster(*job)[0].code == 0
+
+
+@pytest.mark.parametrize("options", [(), ("--once",)])
+@pytest.mark.parametrize("refused_s", [1.0, 5.0])
+def test_a_refusal_from_before_the_command_is_not_its_verdict(site, options, refused_s):
+    site.cluster.refusals["web"] = "its front does not serve"
+    command = ("exit", "0", "1") if options else ("serve",)
+    site.muster("run", "--name", "web", "-d", *options, "--", *command)
+    site.programs.run(refused_s)
+    site.cluster.refusals.clear()
+    outcome, _ = site.muster("start", "web")
+    assert outcome.code == 0, outcome.stderr
+
+
+def test_apply_takes_no_refusal_from_before_the_start_of_another_program(site, tmp_path):
+    site.cluster.refusals["address"] = "its front does not serve"
+    site.heap.at(12.0, site.cluster.refusals.clear)
+    pulled = f'["pulled", "{site.heap.now + 5}"]'
+    file = tmp_path / "site.toml"
+    file.write_text(f'[address]\ncommand = ["serve"]\n[front]\ncommand = {pulled}\n')
+    outcome, _ = site.muster("apply", "--yes", str(file))
+    assert outcome.code == 0, outcome.stderr
