@@ -57,6 +57,8 @@ class Cluster(list[H]):
         self.secret, self.join_command = result["secret"], result["join"]
         for host in self[1:]:
             self.join(host)
+        if len(self) >= 3:  # until then, the cluster cannot lose its first host
+            until(lambda: self.json("muster status")["voters_total"] >= 3, "too few hosts vote")
         self.run_everywhere("sync -f /srv")
 
     def join(self, host: Host) -> str:
