@@ -75,6 +75,10 @@ test: $(TEST_PACKAGES) ## linters and the quick tests, in four minutes
 	@$(call accept,WORKERS)
 	@$(MAKE) --no-print-directory -j2 lint test-quick
 
+test-varied: $(TEST_PACKAGES)
+	@$(call accept,SEED)
+	@$(BIN)/python scripts/varied.py $(call option,--seed,SEED) $(MAKE) --no-print-directory test
+
 lint: $(TEST_PACKAGES) ## ruff, mypy --strict, import contracts
 	@$(BIN)/ruff check .
 	@$(BIN)/ruff format --check .
@@ -118,7 +122,9 @@ nemesis: $(TEST_PACKAGES) ## random faults on real daemons (root): FOR=10m SEED=
 		$(if $(ONLY),--only "$(ONLY)") $(call option,--failover,FAILOVER)
 
 # $(call on_hosts,tests/systemd,journey api) runs these two files, or without names the whole folder.
-on_hosts = $(TOOLS) FAIL_ON_SKIP=1 exec $(PYTEST) $(if $2,$(patsubst %,$1/test_%.py,$2),$1) \
+on_hosts = $(foreach name,$2,$(if $(wildcard $1/test_$(name).py),,$(error there is no test '$(name)'; \
+		there are $(patsubst $1/test_%.py,%,$(wildcard $1/test_*.py))))) \
+	$(TOOLS) FAIL_ON_SKIP=1 exec $(PYTEST) $(if $2,$(patsubst %,$1/test_%.py,$2),$1) \
 	$(if $(filter-out 0 1,$(FULL)),$(error FULL is 1 for the long forms, or 0)) \
 	$(if $(filter 1,$(FULL)),--soak) --verbose --verbose --tb=short $(ARGS)
 
@@ -126,13 +132,17 @@ acceptance: $(SLOW_PACKAGES) ## real workloads under faults (root): NAME=data FU
 	@$(call accept,NAME ARGS FULL)
 	@$(call on_hosts,tests/acceptance,$(NAME))
 
-check-change: $(TEST_PACKAGES) ## what CI runs for this change (root): ARGS=--list
+check-change: $(SLOW_PACKAGES) ## what CI runs for this change (root): ARGS=--list
 	@$(call accept,ARGS)$(if $(filter VENV,$(given)),$(error the checks use only .venv))
 	@$(WITH_TESTKIT) -m checks change $(ARGS)
 
-check-release: $(TEST_PACKAGES) ## every check; continues after Ctrl-C (root): ARGS=--list
+check-release: $(SLOW_PACKAGES) ## every check; continues after Ctrl-C (root): ARGS=--list
 	@$(call accept,ARGS)$(if $(filter VENV,$(given)),$(error the checks use only .venv))
 	@$(WITH_TESTKIT) -m checks release $(ARGS)
+
+check-soak: $(SLOW_PACKAGES)
+	@$(call accept,ARGS)$(if $(filter VENV,$(given)),$(error the checks use only .venv))
+	@$(WITH_TESTKIT) -m checks soak $(ARGS)
 
 test-systemd: $(SLOW_PACKAGES)
 	@$(call accept,ONLY ARGS FULL)

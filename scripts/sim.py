@@ -118,26 +118,35 @@ def run_seed(seed: int, only: str = "") -> Failure | None:
     return Failure(seed, "nodes", report.checker, report.what, str(plan))
 
 
+def timed(seed: int, only: str) -> tuple[float, Failure | None]:
+    """The CPU time that a seed takes, and its failure."""
+    began = time.process_time()
+    failure = run_seed(seed, only)
+    return time.process_time() - began, failure
+
+
 def search(
     start: int, count: int, timeout_s: float, only: str
 ) -> Iterator[tuple[int, Failure | None]]:
     """Run seeds until `count` are done or the time is up. Yields each seed with its failure, in the
-    order in which they end."""
-    deadline = time.monotonic() + timeout_s
+    order in which they end. Only CPU time counts, so a busy machine tries as many seeds."""
+    left_s = timeout_s * PROCESSES
     seeds = iter(range(start, start + count))
     with ProcessPoolExecutor(PROCESSES) as pool:
-        running: dict[Future[Failure | None], int] = {}
+        running: dict[Future[tuple[float, Failure | None]], int] = {}
         try:
             while True:
-                while len(running) < 2 * PROCESSES and time.monotonic() < deadline:
+                while len(running) < 2 * PROCESSES and left_s > 0:
                     seed = next(seeds, None)
                     if seed is None:
                         break
-                    running[pool.submit(run_seed, seed, only)] = seed
+                    running[pool.submit(timed, seed, only)] = seed
                 if not running:
                     return
                 for done in wait(running, return_when=FIRST_COMPLETED).done:
-                    yield running.pop(done), done.result()
+                    took_s, failure = done.result()
+                    left_s -= took_s
+                    yield running.pop(done), failure
         finally:
             if running:  # nobody needs these runs, and with a defect one may never end
                 for process in multiprocessing.active_children():

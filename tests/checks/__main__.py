@@ -1,24 +1,34 @@
-"""The command line of `make check-change` and `make check-release`.
+"""The command line of `make check-change`, `make check-release` and `make check-soak`.
 
-The exit code is 0 if all chosen checks have passed, 1 if not, 2 if they cannot run, and 130 after
-an interruption.
+The exit code is 0 if all chosen checks have passed, and no failed attempt blocks the release. It is
+1 if not, 2 if they cannot run, and 130 after an interruption.
 """
 
 from __future__ import annotations
 
 import argparse
+import contextlib
 import fnmatch
+import functools
 import os
 import re
+import shutil
 import sys
 import textwrap
-from collections.abc import Sequence
+import time
+from collections.abc import Iterator, Sequence
+from typing import Final
 
 from checks import catalog, running, selection, skips
 from checks.catalog import Check
 from checks.checkout import RECENT_S, CannotCheck, Checkout
-from checks.results import Folder, has_passed, table
+from checks.results import Folder, has_passed, minutes, table
 from testkit.releases import ROOT
+
+HOW_TO_SETTLE: Final = """
+A failed attempt blocks the release, and its check does not run again on the same files. Commit the
+fix with the trailer `Settles: ATTEMPT`. If the cause lies outside the repository, record it:
+    git commit --allow-empty --trailer 'Settles: ATTEMPT' --trailer 'Evidence: WHAT SHOWS IT'"""
 
 
 def parse(level: str, argv: Sequence[str]) -> argparse.Namespace:
@@ -61,7 +71,7 @@ def check_change(checkout: Checkout, arguments: argparse.Namespace) -> bool:
     base = checkout.base(arguments.base)
     turn = checkout.number_of_commits() if arguments.turn is None else arguments.turn
     choice = selection.choose(
-        checkout.commit(),
+        checkout.tree(),
         changed=checkout.changed_since(base),
         test_files=checkout.test_files(),
         turn=turn % selection.TURNS,
@@ -73,25 +83,69 @@ def check_change(checkout: Checkout, arguments: argparse.Namespace) -> bool:
     print(f"{choice.explanation}\n")
     for check in checks:
         print(f"{check.name:24}{textwrap.shorten(check.command, 76)}")
-    return arguments.list or running.run_once(checks, checkout.root)
+    if arguments.list:
+        return True
+    folder = Folder(checkout.root / "build/checks" / str(os.getpid()))
+    shutil.rmtree(folder.path, ignore_errors=True)
+    print(f"\nThe logs are in {folder.path}.\n", flush=True)
+    with _summary(checks, folder):
+        running.run(checks, checkout.root, folder)
+    return all(has_passed(folder.attempts(check.name)) for check in checks)
+
+
+@contextlib.contextmanager
+def _summary(checks: Sequence[Check], folder: Folder) -> Iterator[None]:
+    began = time.monotonic()
+    try:
+        yield
+    finally:
+        print(f"This run took {minutes(time.monotonic() - began)}.")
+        print(table({check.name: folder.attempts(check.name) for check in checks}))
+
+
+def run_remaining(checks: Sequence[Check], checkout: Checkout, *, only_lists: bool = False) -> bool:
+    """Run the checks that have neither passed nor an unsettled failure on this tree. Returns
+    whether all have passed, and all failures on any tree are settled. Errors: CannotCheck."""
+    tree = checkout.tree()
+    folder = Folder(checkout.results() / tree)
+    settled = checkout.settlements()
+
+    def is_due(check: Check) -> bool:
+        attempts = folder.attempts(check.name)
+        return not has_passed(attempts) and all(x.name in settled for x in attempts if x.has_failed)
+
+    remaining = list(filter(is_due, checks))
+    print(f"{len(remaining)} of {len(checks)} checks can run. The logs are in {folder.path}.\n")
+    with _summary(checks, folder):
+        if not only_lists:
+            verify = functools.partial(checkout.require_unchanged, tree)
+            running.run(remaining, checkout.root, folder, is_due=is_due, verify=verify)
+    failures = folder.all_failures()
+    for failure in failures:
+        verdict = f"settled by {settled[failure.name]}" if failure.name in settled else "IT BLOCKS"
+        print(f"Failed attempt {failure.name}: {verdict}")
+    if is_blocked := any(failure.name not in settled for failure in failures):
+        print(HOW_TO_SETTLE)
+    return not is_blocked and all(has_passed(folder.attempts(check.name)) for check in checks)
 
 
 def check_release(checkout: Checkout, arguments: argparse.Namespace) -> bool:
-    commit = checkout.commit()
-    everything = catalog.release(commit, checkout.test_files())
+    tree = checkout.tree()
+    everything = catalog.release(tree, checkout.test_files())
     checks = narrowed(everything, arguments.only, arguments.job)
-    folder = Folder(checkout.root / ".checks" / commit[:12])
-    if arguments.list:
-        print(f"Commit {commit}")
-        print(table({check.name: folder.attempts(check.name) for check in checks}))
-        return True
-    has_succeeded = running.run_remaining(checks, checkout, folder)
+    has_succeeded = run_remaining(checks, checkout, only_lists=arguments.list)
+    folder = Folder(checkout.results() / tree)
     if missing := sum(not has_passed(folder.attempts(check.name)) for check in everything):
         print(f"\nA release still needs {missing} of its {len(everything)} checks.")
-    else:
+    elif has_succeeded:
         print("\nAll have passed. tests/checks/skips.py says why these tests could not run here:")
         print(*skips.expected(), sep="\n")
-    return has_succeeded
+    return has_succeeded or arguments.list
+
+
+def check_soak(checkout: Checkout, arguments: argparse.Namespace) -> bool:
+    checks = narrowed(catalog.soak(checkout.tree()), arguments.only, arguments.job)
+    return run_remaining(checks, checkout, only_lists=arguments.list) or arguments.list
 
 
 def main(level: str, *argv: str) -> int:
@@ -100,13 +154,13 @@ def main(level: str, *argv: str) -> int:
     try:
         if not arguments.list and os.geteuid() != 0:
             raise CannotCheck("it needs root, and the packages of .ci/install")
-        check = {"change": check_change, "release": check_release}[level]
+        check = {"change": check_change, "release": check_release, "soak": check_soak}[level]
         return 0 if check(Checkout(ROOT), arguments) else 1
     except (CannotCheck, OSError) as error:
         print(f"make check-{level}: {error}", file=sys.stderr)
         return 2
     except KeyboardInterrupt:
-        hint = "; the same command continues" if level == "release" else ""
+        hint = "; the same command continues" if level != "change" else ""
         print(f"make check-{level}: interrupted{hint}", file=sys.stderr)
         return 130
 

@@ -6,6 +6,8 @@ import subprocess
 from pathlib import Path
 from typing import Final
 
+from hostkit.plugin import FOLDERS
+
 RECENT_S: Final = 3 * 3600
 """Without a base, a change consists of the commits that are at most so much older than the last,
 and of those that origin/main lacks."""
@@ -19,8 +21,24 @@ class Checkout:
     def __init__(self, root: Path) -> None:
         self.root = root
 
-    def commit(self) -> str:
-        return self._git("rev-parse", "HEAD")
+    def tree(self) -> str:
+        """The name of the files of HEAD, which an empty commit does not change."""
+        return self._git("rev-parse", "HEAD^{tree}")[:12]
+
+    def results(self) -> Path:
+        """The folder for the results of checks. All worktrees of a clone share it."""
+        return (self.root / self._git("rev-parse", "--git-common-dir")).resolve().parent / ".checks"
+
+    def settlements(self) -> dict[str, str]:
+        """The failed attempts that HEAD's history has settled, each with its commit's subject."""
+        trailer = "%(trailers:key={},valueonly,unfold,separator=%x20)".format
+        fields = "%x00".join(["%h", "%s", trailer("Settles"), trailer("Evidence")])
+        found = {}
+        for line in self._git("log", "--grep=^Settles:", f"--format={fields}").splitlines():
+            commit, subject, attempts, evidence = line.split("\0")
+            if evidence or self._git("diff", "--name-only", f"{commit}~", commit):
+                found |= dict.fromkeys(attempts.split(), f"{commit} {subject}")
+        return found
 
     def number_of_commits(self) -> int:
         if self._git("rev-parse", "--is-shallow-repository") == "true":
@@ -43,14 +61,15 @@ class Checkout:
         new = self._git("ls-files", "--others", "--exclude-standard", "-z")
         return sorted(filter(None, (tracked + new).split("\0")))
 
-    def require_unchanged(self, commit: str) -> None:
-        if changed := self.changed_since(commit):
-            raise CannotCheck(f"{changed[0]} differs from {commit[:8]}: commit it, or undo that")
+    def require_unchanged(self, tree: str) -> None:
+        if changed := self.changed_since(tree):
+            raise CannotCheck(f"{changed[0]} is not as it was committed: commit it, or undo that")
 
     def test_files(self) -> list[str]:
-        """Any of them may have slow tests. To ask pytest would take half a minute."""
+        """All but those on real hosts. Any may have slow tests; to ask pytest would take long."""
         found = [*self.root.glob("tests/**/test_*.py"), *self.root.glob("examples/**/test_*.py")]
-        return sorted(str(path.relative_to(self.root)) for path in found)
+        files = (str(path.relative_to(self.root)) for path in found)
+        return sorted(file for file in files if not file.startswith(FOLDERS))
 
     def _git(self, *arguments: str) -> str:
         done = subprocess.run(["git", *arguments], cwd=self.root, capture_output=True, text=True)

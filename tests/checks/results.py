@@ -1,8 +1,14 @@
-"""The results of checks, their table, and the folder that keeps them between two runs."""
+"""The attempts of checks, and the folder that keeps them with their logs.
+
+A failed attempt blocks the release until a commit settles it with the trailer `Settles: ATTEMPT`.
+That commit is the fix. If the cause lies outside the repository, it is an empty commit, which must
+also have the trailer `Evidence:`. Results belong to a Git tree, so they survive an empty commit.
+"""
 
 from __future__ import annotations
 
 import contextlib
+import enum
 import fcntl
 import json
 from collections.abc import Iterator, Mapping, Sequence
@@ -11,37 +17,67 @@ from typing import Final, NamedTuple
 
 from checks.checkout import CannotCheck
 
-PASSED: Final = "passed"
+FAILED_TESTS: Final = "failed-tests"
+"""pytest writes this file as soon as a test fails, so that no interruption can hide the failure."""
 
 
-class Result(NamedTuple):
-    outcome: str
-    took_s: float
+class Outcome(enum.StrEnum):
+    PASSED = "passed"
+    FAILED = "FAILED"
+    TIMED_OUT = "TIMED OUT"
+    INTERRUPTED = "interrupted"
+    """Or it still runs."""
 
 
-Attempts = Mapping[str, Sequence[Result]]
-"""The results of each check, the oldest first."""
+class Attempt(NamedTuple):
+    """`folder` has its log, and is called TREE/CHECK.NUMBER."""
+
+    folder: Path
+    outcome: Outcome
+    took_s: float = 0.0
+
+    @property
+    def name(self) -> str:
+        return f"{self.folder.parent.name}/{self.folder.name}"
+
+    @property
+    def has_failed(self) -> bool:
+        return self.outcome in (Outcome.FAILED, Outcome.TIMED_OUT)
+
+    def save(self) -> None:
+        (self.folder / "new").write_text(json.dumps([self.outcome, self.took_s]))
+        (self.folder / "new").replace(self.folder / "result.json")
 
 
-def has_passed(attempts: Sequence[Result]) -> bool:
-    return bool(attempts) and attempts[-1].outcome == PASSED
+def _load(folder: Path) -> Attempt:
+    file = folder / "result.json"
+    try:
+        outcome, took_s = json.loads(file.read_text())
+        return Attempt(folder, Outcome(outcome), took_s)
+    except FileNotFoundError:  # its runner was killed, or still runs
+        has_failed = (folder / FAILED_TESTS).exists()
+        return Attempt(folder, Outcome.FAILED if has_failed else Outcome.INTERRUPTED)
+    except (ValueError, TypeError):
+        raise CannotCheck(f"{file} is damaged: delete it") from None
 
 
-def table(attempts: Attempts) -> str:
-    """A check that has passed only when it was repeated says so, because that is a fault too."""
+def has_passed(attempts: Sequence[Attempt]) -> bool:
+    return any(attempt.outcome is Outcome.PASSED for attempt in attempts)
+
+
+def table(attempts: Mapping[str, Sequence[Attempt]]) -> str:
+    """`attempts`: those of each check, the oldest first."""
     rows = [("check", "time", "result")]
     for name, results in attempts.items():
-        if results:
-            again = f" at attempt {len(results)}" if results[1:] else ""
-            rows.append((name, minutes(results[-1].took_s), results[-1].outcome + again))
-        else:
-            rows.append((name, "", "not run"))
-    last = [results[-1] for results in attempts.values() if results]
-    passed = sum(map(has_passed, attempts.values()))
-    total_s = sum(result.took_s for result in last)
-    rows.append(("all", minutes(total_s), f"{passed} of {len(attempts)} passed"))
+        failures = sum(attempt.has_failed for attempt in results[:-1])
+        outcome = f"{results[-1].outcome}" if results else "not run"
+        again = f" after {failures} failed" if failures else ""
+        rows.append((name, minutes(results[-1].took_s) if results else "", outcome + again))
     width = max(len(name) for name, _, _ in rows)
-    return "\n".join(f"{name:{width}} {took:>7}  {outcome}" for name, took, outcome in rows)
+    passed = sum(map(has_passed, attempts.values()))
+    failed = sum(x[-1].has_failed for x in attempts.values() if x)
+    lines = [f"{name:{width}} {took:>7}  {outcome}" for name, took, outcome in rows]
+    return "\n".join([*lines, f"{passed} passed, {failed} failed"])
 
 
 def minutes(seconds: float) -> str:
@@ -49,36 +85,34 @@ def minutes(seconds: float) -> str:
 
 
 class Folder:
-    """The results and logs of one commit."""
+    """The attempts on one tree. Those on other trees lie beside it."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
 
     @contextlib.contextmanager
-    def locked(self) -> Iterator[int]:
-        """Lock the folders of all commits. A check inherits the descriptor that this gives, so
-        the lock holds if it outlives this process."""
+    def claimed(self, name: str) -> Iterator[int | None]:
+        """Keep other processes from running this check; None if one runs it. The check inherits
+        the descriptor, so the claim holds until its processes have ended."""
         self.path.mkdir(parents=True, exist_ok=True)
-        with (self.path.parent / "lock").open("w") as lock:
+        with (self.path / f".{name}").open("w") as lock:
             try:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
-                raise CannotCheck("a check already runs in this clone") from None
-            yield lock.fileno()
+                yield None
+            else:
+                yield lock.fileno()
 
-    def attempts(self, name: str) -> list[Result]:
-        file = self.path / f"{name}.json"
-        try:
-            return [Result(*row) for row in json.loads(file.read_text())]
-        except FileNotFoundError:
-            return []
-        except (ValueError, TypeError):
-            raise CannotCheck(f"{file} is damaged: delete it") from None
+    def attempts(self, name: str) -> list[Attempt]:
+        folders = sorted(self.path.glob(f"{name}.*"), key=lambda path: int(path.suffix[1:]))
+        return list(map(_load, folders))
 
-    def next_log(self, name: str) -> Path:
-        return self.path / f"{name}.{len(self.attempts(name)) + 1}.log"
+    def next_attempt(self, name: str) -> Path:
+        folder = self.path / f"{name}.{len(self.attempts(name)) + 1}"
+        folder.mkdir()
+        return folder
 
-    def add(self, name: str, result: Result) -> None:
-        new = self.path / "new"
-        new.write_text(json.dumps([*self.attempts(name), result]))
-        new.replace(self.path / f"{name}.json")
+    def all_failures(self) -> list[Attempt]:
+        """The failed attempts on all trees. A new commit does not make them go away."""
+        attempts = map(_load, sorted(self.path.parent.glob("*/[!.]*")))
+        return [attempt for attempt in attempts if attempt.has_failed]

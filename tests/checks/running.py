@@ -1,4 +1,4 @@
-"""Run checks, one after the other: they measure deadlines, and each can fill the machine."""
+"""Run checks beside each other, as far as their loads allow, each with a log of its own."""
 
 from __future__ import annotations
 
@@ -9,21 +9,24 @@ import select
 import signal
 import subprocess
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import IO, Final
+from typing import Final
 
-from acceptance.catalog import search_path
 from checks import skips
-from checks.catalog import Check
-from checks.checkout import Checkout
-from checks.results import PASSED, Folder, Result, has_passed, minutes, table
+from checks.catalog import Check, Load
+from checks.results import FAILED_TESTS, Attempt, Folder, Outcome, minutes
+from hostkit.needs import search_path
+from hostkit.plugin import LOGS_VARIABLE
 
-TIMEOUT_S: Final = 7200.0
-"""The longest checks take about half of this on a slow machine."""
+TIMEOUT_S: Final = 4 * 3600.0
+"""The longest soak takes less than half of this."""
 
 CLEANUP_TIMEOUT_S: Final = 120.0
 """An interrupted check has hosts to stop, and disks to unmount."""
+
+LANES: Final = 2
+FAILURE_LINES: Final = 150
 
 NOT_INHERITED: Final = re.compile(
     r"(GNU)?MAKE.*|MFLAGS|PYTHON(PATH|OPTIMIZE)|PYTEST_.*|MUSTER_SYNC"
@@ -31,87 +34,118 @@ NOT_INHERITED: Final = re.compile(
 """These would make a check differ from the same command in a new shell."""
 
 
-def run_once(checks: Sequence[Check], root: Path) -> bool:
-    """Run all checks, with their output, and print the table. Returns whether all have passed."""
-    attempts: dict[str, list[Result]] = {check.name: [] for check in checks}
-    try:
-        for check in checks:
-            print(f"\n=== {check.name}: {check.command}", flush=True)
-            attempts[check.name].append(run(check, root))
-    finally:
-        print(f"\n{table(attempts)}")
-    return all(map(has_passed, attempts.values()))
+class Running:
+    """One attempt, from its start until `finish`."""
+
+    def __init__(self, check: Check, root: Path, folder: Path, claim: int) -> None:
+        self.check = check
+        self.folder = folder
+        self.began = time.monotonic()
+        inherited = {x: value for x, value in os.environ.items() if not NOT_INHERITED.fullmatch(x)}
+        ours = {
+            "PATH": search_path(),
+            "PYTHONUNBUFFERED": "1",
+            LOGS_VARIABLE: str(folder),
+            skips.VARIABLE: "1",
+            skips.FAILURES_VARIABLE: str(folder / FAILED_TESTS),
+        }
+        with (folder / "log").open("w") as log:
+            print(check.command, file=log, flush=True)
+            self._process = subprocess.Popen(
+                check.argv, cwd=root, env=inherited | ours, stdin=subprocess.DEVNULL, stdout=log,
+                stderr=log, pass_fds=[claim], start_new_session=True,
+                preexec_fn=_yield_processors if check.load is Load.BACKGROUND else None,
+            )  # fmt: skip
+        self._pidfd = os.pidfd_open(self._process.pid)
+
+    def fileno(self) -> int:
+        """It is readable when the check has ended."""
+        return self._pidfd
+
+    def outcome(self) -> Outcome:
+        """Its outcome if it were stopped now."""
+        if (code := self._process.poll()) is not None:
+            return Outcome.FAILED if code else Outcome.PASSED
+        if (self.folder / FAILED_TESTS).exists():
+            return Outcome.FAILED
+        return Outcome.TIMED_OUT if self.is_overdue() else Outcome.INTERRUPTED
+
+    def is_overdue(self) -> bool:
+        return time.monotonic() > self.began + TIMEOUT_S
+
+    def finish(self, outcome: Outcome) -> Attempt:
+        """Save the outcome. Press Ctrl-C if it still runs, and then kill what it has left."""
+        attempt = Attempt(self.folder, outcome, time.monotonic() - self.began)
+        attempt.save()
+        if self._process.poll() is None:
+            os.killpg(self._process.pid, signal.SIGINT)
+            select.select([self], [], [], CLEANUP_TIMEOUT_S)
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(self._process.pid, signal.SIGKILL)
+        self._process.wait()
+        os.close(self._pidfd)
+        return attempt
 
 
-def run_remaining(checks: Sequence[Check], checkout: Checkout, folder: Folder) -> bool:
-    """Run the checks that have not yet passed on this commit, and print the table. Returns whether
-    all have passed. Errors: CannotCheck."""
-    commit = checkout.commit()
-    checkout.require_unchanged(commit)
-    with folder.locked() as lock:
-        remaining = [check for check in checks if not has_passed(folder.attempts(check.name))]
-        print(f"{len(remaining)} of {len(checks)} checks remain. The logs are in {folder.path}.")
-        try:
-            for check in remaining:
-                checkout.require_unchanged(commit)
-                print(f"{check.name} ... ", end="", flush=True)
-                log = folder.next_log(check.name)
-                with log.open("w") as output:
-                    print(check.command, file=output, flush=True)
-                    result = run(check, checkout.root, output, keep_open=[lock])
-                print(f"{result.outcome} after {minutes(result.took_s)}")
-                if result.outcome != PASSED:
-                    tail = log.read_text(errors="replace").splitlines()[-30:]
-                    print(f"The end of {log}:", *tail, sep="\n    ")
-                else:
-                    checkout.require_unchanged(commit)
-                folder.add(check.name, result)
-        finally:
-            attempts = {check.name: folder.attempts(check.name) for check in checks}
-            print(f"\nCommit {commit}\n{table(attempts)}")
-    return all(map(has_passed, attempts.values()))
+def _yield_processors() -> None:
+    """Linux shares the time among sessions or among processes, depending on its settings."""
+    os.nice(19)
+    with contextlib.suppress(OSError):  # this kernel does not group sessions
+        Path("/proc/self/autogroup").write_text("19")
+
+
+def next_check(waiting: Sequence[Check], running: Sequence[Check]) -> Check | None:
+    """The check that may start now. One runs in the background, and the others keep their order."""
+    background = [check for check in waiting if check.load is Load.BACKGROUND]
+    if background and all(check.load is not Load.BACKGROUND for check in running):
+        return background[0]
+    first = next((check for check in waiting if check.load is not Load.BACKGROUND), None)
+    return first if first and sum(x.load for x in (*running, first)) <= LANES else None
 
 
 def run(
-    check: Check, root: Path, output: IO[str] | None = None, *, keep_open: Sequence[int] = ()
-) -> Result:
-    environ = {
-        name: value for name, value in os.environ.items() if not NOT_INHERITED.fullmatch(name)
-    }
-    began = time.monotonic()
-    process = subprocess.Popen(
-        check.argv,
-        cwd=root,
-        env={**environ, "PATH": search_path(), skips.VARIABLE: "1", "PYTHONUNBUFFERED": "1"},
-        stdin=subprocess.DEVNULL,
-        stdout=output,
-        stderr=subprocess.STDOUT,
-        pass_fds=keep_open,
-        start_new_session=True,
-    )
+    checks: Sequence[Check],
+    root: Path,
+    folder: Folder,
+    *,
+    is_due: Callable[[Check], bool] = lambda _: True,
+    verify: Callable[[], None] = lambda: None,
+) -> None:
+    """Run each check that is due, unless another process does. `verify` raises an error if the
+    checkout has changed. A pass then does not count, but a failure does."""
+    waiting, running = list(checks), list[Running]()
     try:
-        has_ended = _ends_within(process, TIMEOUT_S)
+        while True:
+            while check := next_check(waiting, [each.check for each in running]):
+                waiting.remove(check)
+                verify()
+                with folder.claimed(check.name) as claim:
+                    if claim is not None and is_due(check):
+                        running.append(Running(check, root, folder.next_attempt(check.name), claim))
+            if not running:
+                return
+            ended, _, _ = select.select(running, [], [], min(TIMEOUT_S, 60.0))
+            for each in [x for x in running if x in ended or x.is_overdue()]:
+                outcome = each.outcome()
+                if outcome is Outcome.PASSED:
+                    verify()
+                running.remove(each)
+                _show(each.check, each.finish(outcome))
     finally:
-        _stop(process)
-    outcome = "FAILED" if process.returncode else PASSED
-    return Result(outcome if has_ended else "TIMED OUT", time.monotonic() - began)
+        outcomes = [each.outcome() for each in running]
+        for each, outcome in zip(running, outcomes, strict=True):
+            each.finish(Outcome.INTERRUPTED if outcome is Outcome.PASSED else outcome)
 
 
-def _ends_within(process: subprocess.Popen[bytes], timeout_s: float) -> bool:
-    """`Popen.wait` with a timeout may keep its lock after Ctrl-C, and the next wait then hangs."""
-    with open(os.pidfd_open(process.pid), "rb", buffering=0) as pidfd:
-        return any(select.select([pidfd], [], [], timeout_s))
-
-
-def _stop(process: subprocess.Popen[bytes]) -> None:
-    """Press Ctrl-C for a check that still runs. Then kill what it has left."""
-    if process.poll() is None:
-        os.killpg(process.pid, signal.SIGINT)
-        with contextlib.suppress(subprocess.TimeoutExpired):
-            process.wait(CLEANUP_TIMEOUT_S)
-    with contextlib.suppress(ProcessLookupError):
-        os.killpg(process.pid, signal.SIGKILL)
-    process.wait()
+def _show(check: Check, attempt: Attempt) -> None:
+    log = attempt.folder / "log"
+    lines = log.read_text(errors="replace").splitlines()
+    print(f"=== {check.name}: {attempt.outcome} after {minutes(attempt.took_s)}")
+    if attempt.has_failed:
+        print(*lines[-FAILURE_LINES:], f"The whole log is {log}.", sep="\n")
+    else:
+        print(*lines[-1:])
+    print(flush=True)
 
 
 def interrupt_once() -> None:

@@ -5,6 +5,7 @@ The choice depends only on the repository, so a commit gets the same checks on e
 
 from __future__ import annotations
 
+import itertools
 import random
 import textwrap
 import zlib
@@ -12,7 +13,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from checks import catalog
-from checks.subjects import package_of, tested_packages, users_of
+from checks.subjects import ON_HOSTS, host_test_of, package_of, tested_packages, users_of
 
 TURNS: Final = 12
 """So many turns in a row run each slow test and each acceptance test."""
@@ -25,12 +26,16 @@ INTEGRATION_FILES_MAX: Final = 40
 CI's limit of 90 minutes."""
 
 
+HOSTS_MINUTES_MAX: Final = 20
+"""For the tests on real hosts of one change. That covers any one package."""
+
+
 class Choice(NamedTuple):
     checks: list[catalog.Check]
     explanation: str
 
 
-def choose(commit: str, *, changed: Sequence[str], test_files: Sequence[str], turn: int) -> Choice:
+def choose(tree: str, *, changed: Sequence[str], test_files: Sequence[str], turn: int) -> Choice:
     packages = set(filter(None, map(package_of, changed)))
     others = [file for file in test_files if not file.startswith(ALWAYS)]
     users = users_of(changed, others)
@@ -41,23 +46,38 @@ def choose(commit: str, *, changed: Sequence[str], test_files: Sequence[str], tu
     affected = [file for file in affected if file not in postponed]
     further = catalog.ROTATING[turn::TURNS]
     has_new_packages = any(path == "pyproject.toml" or path.endswith(".lock") for path in changed)
+    own, left_out = _on_hosts(packages, changed, turn)
     checks = [
-        *catalog.always(commit),
+        *catalog.always(tree),
         catalog.slow_tests("slow", [*ALWAYS, *sorted({*affected, *rotating})]),
-        *dict.fromkeys([*(catalog.DEPENDENCIES if has_new_packages else ()), *further]),
+        *(catalog.DEPENDENCIES if has_new_packages else ()),
+        *map(catalog.on_hosts, own),
+        *further,
     ]
     lines = [
         f"Changed packages: {', '.join(sorted(packages)) or 'none'}.",
         f"Slow tests that always run: {', '.join(ALWAYS)}.",
         f"Slow tests of this change: {_summary(affected)}.",
         f"Slow tests of turn {turn}: {_summary(rotating)}.",
+        f"Tests on real hosts of this change: {', '.join(own) or 'none'}.",
         f"Other checks of this turn: {', '.join(check.name for check in further)}.",
     ]
-    if postponed:
-        lines.append(f"NOT RUN, because the change is so wide: {_summary(postponed)}.")
-        lines.append("`make test-slow` runs those, too.")
+    if omitted := [*postponed, *left_out]:
+        lines.append(f"NOT RUN, because the change is so wide: {_summary(omitted)}.")
+        lines.append("`make check-release` runs those, too.")
     wrapped = (textwrap.fill(line, 100, subsequent_indent="    ") for line in lines)
-    return Choice(checks, "\n".join(wrapped))
+    return Choice(catalog.in_order(checks), "\n".join(wrapped))
+
+
+def _on_hosts(packages: set[str], changed: Sequence[str], turn: int) -> tuple[list[str], list[str]]:
+    """The tests on real hosts that belong to the change, and those of them that exceed the limit.
+    The turn decides which come first."""
+    edited = set(filter(None, map(host_test_of, changed)))
+    names = [x for x in catalog.SHORT_FORMS if x in edited or packages & ON_HOSTS[x].packages]
+    random.Random(turn).shuffle(names)
+    totals = itertools.accumulate(ON_HOSTS[name].minutes for name in names)
+    count = sum(total <= HOSTS_MINUTES_MAX for total in totals)
+    return sorted(names[:count]), sorted(names[count:])
 
 
 def _too_many(files: set[str], changed: Sequence[str], turn: int) -> list[str]:

@@ -2,6 +2,8 @@
 
 A test skips if the machine lacks something. That is right for `make test`. But a check that has
 lost a package must not look like one that has passed.
+
+It also adds each failed test at once to the file that FAILED_TESTS names.
 """
 
 from __future__ import annotations
@@ -15,6 +17,7 @@ from typing import Final
 import pytest
 
 VARIABLE: Final = "FAIL_ON_SKIP"
+FAILURES_VARIABLE: Final = "FAILED_TESTS"
 
 
 def expected() -> list[str]:
@@ -61,7 +64,19 @@ class SkipGuard:
             terminalreporter.write_line(f"UNEXPECTED SKIP {test}: {reason}", red=True)
 
 
+class FailureList:
+    def __init__(self, path: str) -> None:
+        self._path = path
+
+    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        if report.failed:
+            with open(self._path, "a", encoding="utf-8") as file:
+                print(report.nodeid, report.longreprtext, sep="\n", file=file)
+
+
 def pytest_configure(config: pytest.Config) -> None:
     # Workers of xdist report to this process, and a pytest that a test starts is free to skip.
     if os.environ.pop(VARIABLE, "") == "1":
         config.pluginmanager.register(SkipGuard())
+    if path := os.environ.pop(FAILURES_VARIABLE, ""):
+        config.pluginmanager.register(FailureList(path))

@@ -1,4 +1,4 @@
-"""Which slow tests belong to which package.
+"""Which slow tests, and which tests on real hosts, belong to which package.
 
 Unit tests lie in the folder of their package. The others reach the product through its commands or
 through whole nodes, so their imports do not show what they are about. The table says it for them.
@@ -11,7 +11,7 @@ import functools
 import re
 from collections.abc import Sequence
 from pathlib import PurePath
-from typing import Final
+from typing import Final, NamedTuple
 
 from testkit.releases import ROOT
 
@@ -61,6 +61,40 @@ SUBJECTS: Final = {
 }
 """For each package, patterns for the names of its test files, without `test_` and `.py`. The daemon
 and the protocol share the names of their packages. A top-level folder counts as a package, too."""
+
+
+class OnHosts(NamedTuple):
+    """A file of tests on real hosts.
+
+    `minutes`: about how long its short form takes; 0 if it has only a long one. `subjects`: a
+    change of these packages runs it. `is_heavy`: it needs both cores.
+    """
+
+    minutes: float
+    subjects: str = ""
+    is_heavy: bool = False
+
+    @property
+    def packages(self) -> set[str]:
+        return set(self.subjects.split())
+
+
+ON_HOSTS: Final = {
+    "acceptance-site": OnHosts(6),
+    "systemd-kit": OnHosts(2),
+}
+"""FOLDER-NAME stands for tests/FOLDER/test_NAME.py."""
+
+
+def host_test_of(path: str) -> str:
+    """The test on real hosts to which a changed file belongs; "" if there is none."""
+    match PurePath(path).parts:
+        case ("tests", "hostkit", *_):
+            return "systemd-kit"
+        case ("tests", folder, name, *_):
+            test = f"{folder}-{name.removeprefix('test_').removesuffix('.py')}"
+            return test if test in ON_HOSTS else ""
+    return ""
 
 
 def package_of(path: str) -> str:

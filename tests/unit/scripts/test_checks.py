@@ -1,4 +1,4 @@
-"""The two levels of checks leave nothing out, and count no result that they have not seen."""
+"""The checks leave nothing out, count no result that they have not seen, and forget no failure."""
 
 import os
 import random
@@ -11,11 +11,11 @@ import sys
 import pytest
 
 from checks import catalog, running, selection
-from checks.__main__ import narrowed
-from checks.catalog import Check
+from checks.__main__ import narrowed, run_remaining
+from checks.catalog import Check, Load
 from checks.checkout import RECENT_S, CannotCheck, Checkout
 from checks.results import Folder
-from checks.subjects import SUBJECTS, package_of
+from checks.subjects import ON_HOSTS, SUBJECTS, package_of
 from checks.subjects import tested_packages as packages_of
 from muster.node.commands.local_cluster import wait_for
 from testkit.releases import ROOT
@@ -43,9 +43,34 @@ def test_a_round_of_turns_runs_each_slow_test_and_each_acceptance_test():
     assert all(len(slow_files(checks)) < len(FILES) / 4 for checks in turns)
     assert all("tests/compat/test_state.py" in slow_files(checks) for checks in turns)
     assert {file for checks in turns for file in slow_files(checks)} == set(FILES)
-    commands = {check.command for checks in turns for check in checks}
-    for name, test in catalog.TESTS.items():
-        assert (f"make acceptance NAME={name}" in commands) != test.needs_quiet
+    names = {check.name for checks in turns for check in checks}
+    assert {name for name in catalog.SHORT_FORMS if name.startswith("acceptance-")} <= names
+
+
+def test_each_file_of_tests_on_real_hosts_is_in_the_table_and_runs_for_a_release_or_its_soak():
+    files = [path for folder in catalog.TARGETS for path in ROOT.glob(f"tests/{folder}/test_*.py")]
+    names = {f"{path.parent.name}-{path.stem.removeprefix('test_')}" for path in files}
+    assert names == ON_HOSTS.keys(), "see checks/subjects.py"
+    assert {f"soak-{name}" for name in names} <= {check.name for check in catalog.soak(COMMIT)}
+    assert set(catalog.SHORT_FORMS) <= {check.name for check in RELEASE}
+    assert not [check for check in RELEASE if "FULL=1" in check.argv]
+
+
+@pytest.mark.parametrize(
+    ("package", "test"),
+    [("postgres", "postgres"), ("ingress", "ingress"), ("keeper", "outages"), ("store", "pages")],
+)
+def test_a_change_runs_the_acceptance_test_of_its_subject_in_each_turn(package, test):
+    for turn in range(selection.TURNS):
+        checks = chosen(f"daemon/muster/{package}/new.py", turn=turn)
+        assert f"make acceptance NAME={test}" in [check.command for check in checks]
+
+
+def test_the_tests_on_real_hosts_of_any_one_package_fit_into_a_change():
+    assert {name for test in ON_HOSTS.values() for name in test.packages} <= SUBJECTS.keys()
+    for package in SUBJECTS:
+        minutes = sum(test.minutes for test in ON_HOSTS.values() if package in test.packages)
+        assert minutes <= selection.HOSTS_MINUTES_MAX, package
 
 
 @pytest.mark.parametrize(
@@ -118,10 +143,11 @@ def test_only_takes_names_and_first_words_and_refuses_others():
 # --- how they run ---------------------------------------------------------------------------------
 
 
-def commit(checkout, script, *, at_s=0):
+def commit(checkout, script, *trailers, at_s=0):
     git = "git -c user.name=a -c user.email=a@example.org"
     environ = {"PATH": os.environ["PATH"], "GIT_COMMITTER_DATE": f"{10**9 + at_s} +0000"}
-    line = f"{script} && git add -A && {git} commit -qm change"
+    message = "\n".join(["change", "", *trailers])
+    line = f"{script} && git add -A && {git} commit -q --allow-empty -m '{message}'"
     subprocess.run(line, shell=True, cwd=checkout.root, env=environ, check=True)
 
 
@@ -131,12 +157,16 @@ def checkout(tmp_path):
         pytest.skip("needs git")
     made = Checkout(tmp_path / "clone")
     made.root.mkdir()
-    commit(made, "git init -q && echo 1 >first")
+    commit(made, "git init -q && echo .checks >.git/info/exclude && echo 1 >first")
     return made
 
 
-def shell(name, script):
-    return Check(name, ("sh", "-c", f"echo {name} >>../ledger; {script}"))
+def shell(name, script, load=Load.LIGHT):
+    return Check(name, ("sh", "-c", f"echo {name} >>../ledger; {script}"), load)
+
+
+def outcomes(checkout, name):
+    return [each.outcome for each in Folder(checkout.results() / checkout.tree()).attempts(name)]
 
 
 def test_a_change_has_the_recent_commits_and_what_is_not_committed(checkout):
@@ -152,66 +182,114 @@ def test_a_change_has_the_recent_commits_and_what_is_not_committed(checkout):
         checkout.base("nothing")
 
 
-@pytest.mark.parametrize("seed", range(5))
-def test_a_check_is_repeated_until_it_has_passed_and_the_table_says_so(
-    seed, checkout, tmp_path, capsys
-):
-    needed = dict(zip("abc", random.Random(seed).sample([1, 2, 3], 3), strict=True))
-    checks = [shell(name, f"[ $(grep -c {name} ../ledger) = {n} ]") for name, n in needed.items()]
-    runs = [running.run_remaining(checks, checkout, Folder(tmp_path / "kept")) for _ in range(4)]
-    assert runs == [False, False, True, True]
-    assert {name: (tmp_path / "ledger").read_text().count(name) for name in needed} == needed
-    assert capsys.readouterr().out.rpartition("Commit")[2].count("passed at attempt") == 2
+FLAKY = shell("a", "echo it broke; [ $(grep -c a ../ledger) -gt 1 ]")
 
 
-def test_a_result_does_not_count_if_a_file_has_changed_meanwhile(checkout, tmp_path):
-    folder = Folder(tmp_path / "kept")
+def test_a_failed_check_is_not_repeated_and_keeps_its_log(checkout, tmp_path):
     for _ in range(2):
-        with pytest.raises(CannotCheck, match="first differs"):
-            running.run_remaining([shell("a", "echo 2 >first")], checkout, folder)
-    assert (folder.attempts("a"), (tmp_path / "ledger").read_text()) == ([], "a\n")
+        assert not run_remaining([FLAKY, shell("b", "true")], checkout)
+    assert sorted((tmp_path / "ledger").read_text().split()) == ["a", "b"]
+    assert "it broke" in (checkout.results() / checkout.tree() / "a.1/log").read_text()
 
 
-def test_a_failure_counts_although_it_has_left_a_file(checkout, tmp_path, monkeypatch):
+def test_a_failure_blocks_later_commits_until_one_says_that_it_fixes_it(checkout, capsys):
+    attempt = f"{checkout.tree()}/a.1"
+    assert not run_remaining([FLAKY], checkout)
+    commit(checkout, "touch unrelated")
+    assert not run_remaining([FLAKY], checkout)
+    assert outcomes(checkout, "a") == ["passed"]
+    assert f"{attempt}: IT BLOCKS" in capsys.readouterr().out
+    commit(checkout, "touch fix", f"Settles: {attempt}")
+    assert run_remaining([FLAKY], checkout)
+
+
+def test_a_recorded_cause_needs_evidence_and_keeps_the_other_results(checkout, tmp_path, capsys):
+    checks = [FLAKY, shell("b", "true")]
+    settles = f"Settles: {checkout.tree()}/a.1"
+    assert not run_remaining(checks, checkout)
+    commit(checkout, "true", settles)
+    assert not run_remaining(checks, checkout)
+    commit(checkout, "true", settles, "Evidence: the kernel logged a full disk")
+    assert run_remaining(checks, checkout)
+    assert sorted((tmp_path / "ledger").read_text().split()) == ["a", "a", "b"]
+    assert "passed after 1 failed" in capsys.readouterr().out
+
+
+def test_a_failure_in_another_worktree_blocks_too(checkout, tmp_path):
+    commit(checkout, "git worktree add -q ../soak")
+    assert not run_remaining([shell("soak-a", "false")], Checkout(tmp_path / "soak"))
+    assert not run_remaining([shell("a", "true")], checkout)
+
+
+def test_a_pass_does_not_count_if_a_file_has_changed_meanwhile(checkout, tmp_path):
+    for _ in range(2):
+        with pytest.raises(CannotCheck, match="first is not as it was committed"):
+            run_remaining([shell("a", "echo 2 >first")], checkout)
+    assert outcomes(checkout, "a") == ["interrupted"]
+
+
+def test_a_failure_counts_although_it_has_left_a_file(checkout, monkeypatch):
     monkeypatch.setenv("PYTHONOPTIMIZE", "1")  # it would remove the assertion
     check = Check("a", (sys.executable, "-c", "open('core', 'w'); assert False"))
-    folder = Folder(tmp_path / "kept")
-    assert not running.run_remaining([check], checkout, folder)
-    assert [result.outcome for result in folder.attempts("a")] == ["FAILED"]
+    assert not run_remaining([check], checkout)
+    assert outcomes(checkout, "a") == ["FAILED"]
 
 
-def test_a_failure_or_a_hang_fails_the_run_but_stops_no_other_check(checkout, monkeypatch, capsys):
-    assert not running.run_once([shell("a", "false"), shell("b", "true")], checkout.root)
-    assert "1 of 2 passed" in capsys.readouterr().out
+def test_a_check_that_hangs_has_failed(checkout, monkeypatch):
     monkeypatch.setattr(running, "TIMEOUT_S", 0.01)
     monkeypatch.setattr(running, "CLEANUP_TIMEOUT_S", 0.01)
-    assert running.run(shell("c", "sleep 600"), checkout.root).outcome == "TIMED OUT"
+    assert not run_remaining([shell("a", "sleep 600")], checkout)
+    assert outcomes(checkout, "a") == ["TIMED OUT"]
+
+
+def test_two_checks_run_at_once(checkout):
+    meets = "touch ../{}; until [ -e ../{} ]; do sleep 0.01; done".format
+    assert run_remaining([shell("a", meets("a", "b")), shell("b", meets("b", "a"))], checkout)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_all_checks_start_and_never_need_more_than_the_lanes(seed):
+    rng = random.Random(seed)
+    waiting = [shell(str(number), "", rng.choice(list(Load))) for number in range(50)]
+    started = []
+    while waiting:
+        if check := running.next_check(waiting, started):
+            waiting.remove(check)
+            started.append(check)
+        else:
+            started.remove(rng.choice(started))
+        loads = [check.load for check in started]
+        assert sum(loads) <= running.LANES
+        assert loads.count(Load.BACKGROUND) <= 1
 
 
 INTERRUPTED = """
-from checks.running import *
-interrupt_once()
-waits = "trap 'sleep 0.2; touch ../cleaned; exit' INT; touch ../began; while :; do sleep 0.1; done"
-checks = [Check("a", ("true",)), Check("b", ("sh", "-c", waits))]
-run_remaining(checks, Checkout(Path("clone")), Folder(Path("kept")))
+import pathlib, sys
+from checks.__main__ import *
+running.interrupt_once()
+waits = "trap 'sleep .2; touch ../cleaned; exit 1' INT; touch ../began; while sleep .1; do :; done"
+check = Check("a", ("sh", "-c", f"{sys.argv[1]}; {waits}"))
+run_remaining([check], Checkout(pathlib.Path("clone")))
 """
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_an_interrupted_check_cleans_up_and_runs_again(number, checkout, tmp_path):
-    again = [shell("a", "true"), shell("b", "true")], checkout, Folder(tmp_path / "kept")
+@pytest.mark.parametrize("has_failed", [False, True])
+def test_an_interruption_is_no_failure_but_hides_none(number, has_failed, checkout, tmp_path):
+    again = [shell("a", "true"), shell("b", "true")]
     environ = {**os.environ, "PYTHONPATH": str(ROOT / "tests")}
-    with subprocess.Popen([sys.executable, "-c", INTERRUPTED], cwd=tmp_path, env=environ) as first:
+    argv = [sys.executable, "-c", INTERRUPTED, "touch $FAILED_TESTS" if has_failed else "true"]
+    with subprocess.Popen(argv, cwd=tmp_path, env=environ) as first:
         try:
-            wait_for((tmp_path / "began").exists, 120, "the second check does not begin")
-            with pytest.raises(CannotCheck, match="already runs"):
-                running.run_remaining(*again)
+            wait_for((tmp_path / "began").exists, 120, "the check does not begin")
+            assert not run_remaining(again, checkout)
+            assert (tmp_path / "ledger").read_text() == "b\n", "a second process takes the others"
         finally:
             first.send_signal(number)
     assert (tmp_path / "cleaned").exists()
-    assert running.run_remaining(*again)
-    assert (tmp_path / "ledger").read_text() == "b\n"
+    assert run_remaining(again, checkout) != has_failed
+    assert outcomes(checkout, "a") == (["FAILED"] if has_failed else ["interrupted", "passed"])
 
 
 @pytest.mark.slow

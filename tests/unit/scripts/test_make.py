@@ -12,8 +12,6 @@ from pathlib import Path
 
 import pytest
 
-from acceptance.catalog import TESTS
-
 ROOT = Path(__file__).parents[3]
 FILES = sorted(ROOT.glob("benchmarks/[a-z]*.py"))
 BENCHMARKS = [path.stem.removeprefix("bench_") for path in FILES]
@@ -57,9 +55,8 @@ def make(line: str, **variables: str) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.slow
-def test_each_benchmark_and_acceptance_test_parses_its_arguments() -> None:
+def test_each_benchmark_parses_its_arguments() -> None:
     found = [["benchmarks", name] for name in BENCHMARKS if name != "load"]  # it needs its data
-    found += [["-m", f"acceptance.{name}", *test.short.split()] for name, test in TESTS.items()]
     done = subprocess.run(
         [sys.executable, "-c", PARSE_ONLY],
         input=json.dumps(found), cwd=ROOT, capture_output=True, text=True,
@@ -111,6 +108,8 @@ def test_no_benchmark_shadows_a_module() -> None:
         ("bench NAME=etcd FULL=1", "FULL has no effect"),
         ("bench ARGS=--rounds", "ARGS needs a NAME"),
         ("acceptance NAME=data ONLY=moves", "ONLY has no effect"),
+        ("acceptance NAME=data FULL=yes", "FULL is 1"),
+        ("acceptance NAME=nothing", "there is no test 'nothing'"),
     ],
 )
 def test_a_mistake_is_refused_in_the_first_line(line: str, says: str) -> None:
