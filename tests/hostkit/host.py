@@ -223,6 +223,11 @@ class Host(abc.ABC):
     def client(self, timeout_s: float = TIMEOUT_S) -> Client:
         return Client(str(self.path(self.socket)), timeout_s=timeout_s, token="")
 
+    def call(self, method: str, /, **params: object) -> Any:
+        """Send one request of the control protocol. Errors: MusterError."""
+        with self.client() as client:
+            return client.call(method, **params)
+
     def path(self, path: str) -> Path:
         """A file of this running host, with what it has mounted, as the test can open it."""
         assert self.is_up, f"{self.name} is off"

@@ -92,6 +92,7 @@ class Lab(contextlib.ExitStack):
         is_in_memory: bool = False,
         has_state_disk: bool = False,
         has_clocks: bool = False,
+        prefix: tuple[str, ...] = (),
         boots: bool = True,
         **options: Any,
     ) -> Cluster[NamespaceHost]:
@@ -109,7 +110,7 @@ class Lab(contextlib.ExitStack):
             disks = self._disks(node.name, disk_bytes, has_state_disk, is_in_memory=is_in_memory)
             host = NamespaceHost(
                 self.lan, node, group=self._group, shared=self.shared, services=services,
-                disks=disks, has_clock=has_clocks, launcher=self._launcher,
+                disks=disks, has_clock=has_clocks, prefix=prefix, launcher=self._launcher,
             )  # fmt: skip
             cluster.append(self._add(host))
         if boots:

@@ -48,6 +48,9 @@ ENTER: Final = 'mkdir -p "$0/$4" && echo $$ >"$0/$4/cgroup.procs" && exec "$@"'
 UNDER_SYSTEMD: Final = "NOTIFY_SOCKET=@nobody-listens"
 """With it, the worker gives each program a control group."""
 
+WITHOUT_SYSTEMD: Final = ("env", "-u", "NOTIFY_SOCKET")
+"""A `prefix` with which programs end with their worker, although nobody cleans up after it."""
+
 
 class NamespaceHost(Host):
     """`node` has its processes, and `clock` steps their wall clock if the test has asked for it."""
@@ -62,6 +65,7 @@ class NamespaceHost(Host):
         services: Sequence[Service],
         disks: Sequence[Disk],
         has_clock: bool,
+        prefix: tuple[str, ...],
         launcher: Executor,
     ) -> None:
         """`launcher`: a thread that outlives the host. A process ends with the thread that has
@@ -69,6 +73,8 @@ class NamespaceHost(Host):
         super().__init__(lan, node.cluster.nodes.index(node) + 1, node.name, group)
         self.node = node
         self.services = services
+        self.prefix = prefix
+        """A command that runs each service, from the next boot on."""
         self.disks = list(disks)
         self.clock = WallClock(node.directory / "clock") if has_clock else None
         self.config, self.socket, self.shared = str(node.config_path), str(node.socket), str(shared)
@@ -103,7 +109,7 @@ class NamespaceHost(Host):
         self.lan.add(self.number, self._init)
         clock = self.clock.prefix() if self.clock else ()
         enter = ("sh", "-c", ENTER, f"/sys/fs/cgroup/{self._group}")
-        self.node.prefix = (*self._nsenter(), "env", UNDER_SYSTEMD, *clock, *enter)
+        self.node.prefix = (*self._nsenter(), "env", UNDER_SYSTEMD, *clock, *self.prefix, *enter)
         for service in self.services:
             self.start(service)
 
@@ -171,4 +177,5 @@ class NamespaceHost(Host):
     def _execute(self, command: str, timeout_s: float) -> tuple[int, str]:
         path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
         environ = {**os.environ, "PATH": path, "MUSTER_SOCKET": self.socket}
-        return execute([*self._nsenter(), "sh", "-c", command], environ, timeout_s)
+        enter = f"echo $$ >/sys/fs/cgroup/{self._group}/init/cgroup.procs"  # it ends with the host
+        return execute([*self._nsenter(), "sh", "-c", f"{enter}\n{command}"], environ, timeout_s)
