@@ -75,6 +75,8 @@ class NamespaceHost(Host):
         self.services = services
         self.prefix = prefix
         """A command that runs each service, from the next boot on."""
+        self.wrappers: dict[Service, Sequence[str]] = {}
+        """A command that runs a service from its next start on, such as `env NAME=VALUE`."""
         self.disks = list(disks)
         self.clock = WallClock(node.directory / "clock") if has_clock else None
         self.config, self.socket, self.shared = str(node.config_path), str(node.socket), str(shared)
@@ -137,7 +139,10 @@ class NamespaceHost(Host):
         if not self.is_running(service):
             LOG.info("%s starts %s", self.name, service)
             self._end_group(service)
+            plain = self.node.prefix
+            self.node.prefix = (*self.wrappers.get(service, ()), *plain)
             self._launcher.submit(PROCESSES[service][2], self.node).result()
+            self.node.prefix = plain
             until(lambda: self._has_entered(service), f"{service} does not start")
 
     def _has_entered(self, service: Service) -> bool:

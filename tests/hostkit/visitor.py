@@ -106,16 +106,18 @@ class Website:
     def get(self, path: str) -> Response:
         return self.request("GET", path)
 
-    def post(self, path: str, body: bytes | None = None) -> Response:
-        return self.request("POST", path, body)
+    def post(self, path: str, body: bytes | None = None, **headers: str) -> Response:
+        return self.request("POST", path, body, **headers)
 
-    def request(self, method: str, path: str, body: bytes | None = None) -> Response:
+    def request(
+        self, method: str, path: str, body: bytes | None = None, **headers: str
+    ) -> Response:
         """Errors: `ERRORS`, also for each status but 200."""
         connection = http.client.HTTPConnection(self._name)
         connection.sock, self._open = self._open or self._connect(), None
         try:
             serial = connection.sock.getpeercert()["serialNumber"] if self._tls else ""
-            connection.request(method, path, body)
+            connection.request(method, path, body, headers)
             response = connection.getresponse()
             text = response.read().decode(errors="replace")
             if response.status != http.client.OK:
