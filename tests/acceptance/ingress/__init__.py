@@ -1,1 +1,1 @@
-"""The ingress on every host: see `__main__`."""
+"""The site that `test_ingress.py` publishes."""
