@@ -37,6 +37,9 @@ class Fault(NamedTuple):
 POWER_CUT: Final = Fault("power-cut", lambda x: x.cut_power(), lambda x: x.boot())
 SHUTDOWN: Final = Fault("shutdown", lambda x: x.power_off(), lambda x: x.boot())
 PARTITION: Final = Fault("partition", lambda x: x.isolate(), lambda x: x.reconnect())
+DRAIN: Final = Fault(
+    "drain", lambda x: x.run(f"muster drain {x.name}"), lambda x: x.run(f"muster undrain {x.name}")
+)
 FULL_DISK: Final = Fault("full-disk", lambda x: x.disk.fill(), lambda x: x.disk.free())
 STALLED_DISK: Final = Fault("stalled-disk", lambda x: x.disk.stall(), lambda x: x.disk.release())
 FULL_STATE_DISK: Final = Fault(
