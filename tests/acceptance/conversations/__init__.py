@@ -1,1 +1,1 @@
-"""The acceptance test `conversations`: far more data of agents than fits a daemon's memory."""
+"""A class of agents with much data, for the tests `pages` and `conversations` and a benchmark."""
