@@ -33,8 +33,7 @@ def main():
 
 
 def failed_build(app, environ, packages):
-    """The reason for which the builder of another release refuses today's lock. It is started
-    directly, since a worker would start the one that is installed."""
+    """The reason for which the builder of another release refuses today's lock."""
     table = {"deps": True, "project": str(app), "command": "serve"}
     lock = declared("app", from_table(table), Mock(environ=os.environ))["lock"]
     packages.mkdir()

@@ -149,3 +149,16 @@ def test_an_agent_runs_in_an_environment_with_a_recent_release(make_cluster, rec
     first = with_workers(make_cluster())
     muster(first, "run", "--python", str(python), str(tmp_path / "counter.py"))
     assert recent.name in muster(first, "call", "counter", "Add")
+
+
+@pytest.mark.integration
+def test_a_worker_of_a_recent_release_runs_agents_with_that_release(make_cluster, recent, tmp_path):
+    """Otherwise, the tests of this folder would compare today's agents with themselves."""
+    (node,) = make_cluster(1).nodes
+    node.start(environment(recent))
+    node.worker = launch(WORKER, node.config_path, environ=environment(recent))
+    wait_for(lambda: hosts(node) == 1, IN_TIME_S, "the host runs no programs")
+    where = COUNTER.replace("context.reply(state.sum + 1)", "context.reply(muster.__file__)")
+    (tmp_path / "counter.py").write_text(where)
+    muster(node, "run", str(tmp_path / "counter.py"))
+    assert str(recent) in muster(node, "call", "counter", "Add")

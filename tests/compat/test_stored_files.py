@@ -31,22 +31,11 @@ STUBS = ROOT / "tests/integration/stubs"
 APPEND = 'cat "$MUSTER_ARTIFACT_WEIGHTS" >>"$MUSTER_DATA/seen"; exec sleep 600'
 
 
-def with_own_children(packages):
-    """A worker starts its children in isolated mode, in which they would find today's code."""
-    isolated = 'sys.executable, "-Im"'
-    own = f'"/usr/bin/env", "PYTHONPATH={packages}", sys.executable, "-Pm"'
-    starters = [path for path in packages.rglob("*.py") if isolated in path.read_text()]
-    assert starters
-    for path in starters:
-        path.write_text(path.read_text().replace(isolated, own))
-    return packages
-
-
 @pytest.mark.parametrize("version", since("0.5.0"))
 def test_blobs_images_and_certificates_go_on(version, make_cluster, tmp_path_factory, tmp_path):
     cluster = make_cluster(1)
     (node,) = cluster.nodes
-    environ = environment(with_own_children(release(version, tmp_path_factory)))
+    environ = environment(release(version, tmp_path_factory))
     node.start(environ)
     node.worker = launch(WORKER, node.config_path, environ=environ)
     sites = Sites(cluster)

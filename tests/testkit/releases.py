@@ -35,6 +35,9 @@ SHELL: Final = "bash"
 """The shell for a program whose volume an earlier release replicates. Dash starts commands with
 vfork, and releases up to 0.4.0 cannot freeze it at that moment: they stop the child first."""
 
+CHILD: Final = re.compile(r'(sys\.executable|(?<=\()python), ("-Im"|"-P", "-m"|"-m")')
+"""How a release starts one of its own modules: a helper, or a process of agents."""
+
 
 class Missing(Exception):
     """This checkout does not contain the commit of an earlier release."""
@@ -65,19 +68,33 @@ def unpack(release: str, directory: Path) -> Path:
         input=archive.stdout,
         check=True,
     )
+    example = directory / "muster/base/config/example.toml"
+    if example.is_symlink():  # it points out of the packages
+        example.unlink()
+        show = ["git", "-C", str(ROOT), "show", f"{commit}:configs/example.toml"]
+        example.write_bytes(subprocess.check_output(show))
     version = directory / "muster" / "version.py"
     if not version.exists():
         version = version.with_name("__init__.py")
     rewrite(version, r'(__version__ = "[^"]+)', rf"\1+{commit[:7]}")
-    sender = directory / "muster" / "programs" / "worker" / "pictures.py"
-    if sender.exists():  # otherwise, its worker would replicate volumes with the installed release
-        rewrite(sender, '"-Im"', '"-Pm"')
-    ingress = directory / "muster" / "worker" / "host" / "ingress_command.py"
-    if ingress.exists():  # the same for its ingress
-        rewrite(ingress, '"-Im"', '"-Pm"')
-        packages = '"PYTHONPATH": os.environ["PYTHONPATH"]'
-        rewrite(ingress, r'environment, "PATH": path', rf"\g<0>, {packages}")
+    _keep_children_in_release(directory / "muster")
     return directory
+
+
+def _keep_children_in_release(package: Path) -> None:
+    """A worker gives PYTHONPATH neither to agents nor to its helpers, such as the sender of a
+    volume or the ingress. They would run the installed release. After this, they run whatever is in
+    that path when they start, as on a host whose package is replaced. Commands pass their whole
+    environment on, and need no change."""
+    path = '"PYTHONPATH=" + __import__("os").environ.get("PYTHONPATH", "").partition(":")[0]'
+    starters = [
+        file
+        for file in package.rglob("*.py")
+        if not {"cli", "commands"} & set(file.relative_to(package).parts)
+        and CHILD.search(file.read_text())
+    ]
+    for file in starters:
+        file.write_text(CHILD.sub(rf'"/usr/bin/env", {path}, \1, "-Pm"', file.read_text()))
 
 
 def knowing_no_version(packages: Path, directory: Path) -> Path:

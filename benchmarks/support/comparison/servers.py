@@ -11,14 +11,12 @@ from pathlib import Path
 from typing import Any, Final
 
 import msgspec
-from msgspec.structs import replace
 
 from muster.client.blocking import Client
 from muster.node.commands.local_cluster import wait_for
 from muster_protocol.errors import LocalError
 from muster_protocol.programs.records import Program
 from support.turns import three_nodes
-from testkit.releases import environment
 
 START_TIMEOUT_S: Final = 120.0
 POSTGRES_PORT: Final = 5432
@@ -66,7 +64,7 @@ def muster_cluster(
         nodes = sorted(cluster.nodes, key=lambda node: node is not leader)
         with leader.client(START_TIMEOUT_S) as client:
             for name, (program, code) in programs.items():
-                client.call("programs.put", name=name, program=_of(release, program), code=code)
+                client.call("programs.put", name=name, program=program, code=code)
             for name in programs:
                 _place(client, name, nodes[1].name)
         processes = [
@@ -75,13 +73,6 @@ def muster_cluster(
         yield Servers([str(node.socket) for node in nodes], [each.pid for each in processes])
         if cluster.wait_for_leader() is not leader:
             raise LocalError("the leader has changed, so the callers have asked a follower")
-
-
-def _of(release: Path | None, program: Program) -> Program:
-    """An agent does not inherit its worker's PYTHONPATH, and would run today's code."""
-    if release is None:
-        return program
-    return replace(program, task=replace(program.task, environment=dict(environment(release))))
 
 
 def _place(client: Client, name: str, node: str) -> None:
