@@ -35,15 +35,16 @@ def wait_for_failover(node: LocalNode, timeout_s: float, fallback: str) -> None:
 
 
 def lapses_fast(node: LocalNode, ledger: Beats) -> bool:
-    """Pause the daemon of `node` until another host runs the program. False if a late heartbeat has
-    given the node its ordinary lease back just before."""
+    """Pause the daemon of `node` until another host runs the program. Returns whether the short
+    lease has ended it there."""
     node.restart_ended_worker()
     wait_for_failover(node, 2.5, "")
-    if in_state(node, "running").node != node.name:  # after an earlier lapse
+    if in_state(node, "running").node != node.name:  # it has moved during the upgrade
         muster(node, "move", "app", "--to", node.name)
     epoch = in_state(node, "running").epoch
     wait_for(lambda: any(run.epoch == epoch for run in ledger.runs()), IN_TIME_S, "it is silent")
     starts, logged = len(ledger.runs()), node.log().count(SHORT_LAPSE)
+    wait_for_failover(node, 2.5, "")  # a heartbeat may have been late during the move
     node.signal(signal.SIGSTOP)
     wait_for(lambda: len(ledger.runs()) > starts, IN_TIME_S, "it runs nowhere")
     node.signal(signal.SIGCONT)
@@ -81,6 +82,6 @@ def test_a_host_becomes_fast_when_the_cluster_and_its_worker_are_new(
     upgrade_daemon(second)
     upgrade_daemon(third)
     wait_for_failover(second, 10.0, "old-worker")
-    assert any(lapses_fast(first, ledger) for _ in range(3))  # an earlier release takes over
+    assert lapses_fast(first, ledger)  # an earlier release takes over
     assert ledger.overlaps() == []
     assert_nothing_was_skipped(cluster)

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from integration.test_doctor import Diagnosis, doctor_until
+from integration.test_doctor import Diagnosis, doctor_finds
 from muster.client.errors import RequestError
 from muster.node.commands.local_cluster import LocalCluster, LocalNode, ask, wait_for
 from muster_protocol.control.store import KvDeletePrefixParams
@@ -224,7 +224,7 @@ def test_muster_doctor_checks_all_releases_from_each(
         assert {check for check, _ in found.ill("SKIP")} <= {"fast-failover"}
 
     for node in cluster.nodes:
-        doctor_until(node, is_well)
+        doctor_finds(node, is_well)
 
 
 @pytest.mark.thorough

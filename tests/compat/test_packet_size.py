@@ -2,7 +2,7 @@
 
 import pytest
 
-from integration.test_doctor import doctor_until
+from integration.test_doctor import doctor_finds
 from testkit.releases import environment
 
 pytestmark = pytest.mark.integration
@@ -18,4 +18,4 @@ def test_the_largest_packets_of_release_0_3_are_accepted(make_cluster, before_ro
     def pass_in_both_directions(found):
         assert {finding["verdict"] for finding in found.of("mtu")} == {"OK"}
 
-    doctor_until(old, pass_in_both_directions)
+    doctor_finds(old, pass_in_both_directions)

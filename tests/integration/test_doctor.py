@@ -89,23 +89,13 @@ def change(node: LocalNode, old: str, new: str) -> None:
     node.config_path.write_text(text.replace(old, new))
 
 
-def doctor_until(
+def doctor_finds(
     node: LocalNode, check: Check, *arguments: str, prefix: tuple[str, ...] = ()
 ) -> Diagnosis:
-    """Its first findings that `check` asserts nothing against. On a busy host each run may find a
-    voter that is late, a member that answers to nothing for a moment, or take too long itself."""
-    deadline = time.monotonic() + IN_TIME_S
-    while True:
-        is_last = time.monotonic() > deadline
-        try:
-            found = doctor(node, *arguments, prefix=prefix)
-            check(found)
-        except (AssertionError, ValueError) as unlike:
-            if is_last:
-                raise
-            print(f"retries: {unlike!r}")
-        else:
-            return found
+    """The findings of one run, which must pass `check`."""
+    found = doctor(node, *arguments, prefix=prefix)
+    check(found)
+    return found
 
 
 def just(*ill: tuple[str, str]) -> Check:
@@ -159,7 +149,7 @@ def last(without_last: LocalCluster) -> Iterator[LocalNode]:
 
 def test_a_healthy_cluster_is_well_by_every_check(files: LocalCluster) -> None:
     for node in files.nodes:
-        found = doctor_until(node, all_well)
+        found = doctor_finds(node, all_well)
         assert {finding["check"] for finding in found.report["findings"]} == set(CHECKS)
         others = {other.name for other in files.nodes if other is not node}
         assert {f["subject"].split()[0] for f in found.of("way-back")} == others
@@ -181,7 +171,7 @@ def test_a_node_that_is_not_started_sees_the_way_there_and_back(cluster: LocalCl
     last = cluster.nodes[2]
     assert last.stop() == 0
     members = [answer_of(node, "members") for node in cluster.nodes[:2]]
-    found = doctor_until(last, just())
+    found = doctor_finds(last, just())
     for check in ("tcp", "secret", "udp", "mtu", "way-back", "clock-skew", "settings"):
         assert len([f for f in found.of(check, "(") if f["verdict"] == "OK"]) == 2, check
     after = [answer_of(node, "members") for node in cluster.nodes[:2]]
@@ -200,7 +190,7 @@ def test_another_secret_is_named_with_its_key(last: LocalNode) -> None:
     def both_refuse(found: Diagnosis) -> None:
         assert (found.code, found.ill("FAIL")) == (1, [("secret", "FAIL")] * 2), found.report
 
-    found = doctor_until(last, both_refuse)
+    found = doctor_finds(last, both_refuse)
     failures = [f for f in found.of("secret") if f["verdict"] == "FAIL"]
     ours, theirs = (
         subprocess.run(
@@ -223,7 +213,7 @@ def test_another_label_is_distinguished_from_another_secret(last: LocalNode) -> 
         assert found.code == 1
         assert {check for check, _ in found.ill("FAIL")} == {"cluster"}, found.report
 
-    found = doctor_until(last, other_cluster)
+    found = doctor_finds(last, other_cluster)
     assert all("'dev'" in f["what"] for f in found.of("cluster") if f["verdict"] == "FAIL")
 
 
@@ -239,7 +229,7 @@ def test_another_cluster_of_the_same_secret_is_named(make_cluster: MakeCluster) 
         assert found.the_failure()["check"] == "cluster"
         assert "another cluster" in found.the_failure()["what"]
 
-    doctor_until(other, named, "--peer", one.host)
+    doctor_finds(other, named, "--peer", one.host)
 
 
 def test_after_a_recovery_both_sides_say_that_the_other_members_rejoin(
@@ -264,18 +254,24 @@ def test_after_a_recovery_both_sides_say_that_the_other_members_rejoin(
         (finding,) = found.of("cluster", survivor.host)
         assert finding["fix"].startswith("stop musterd here, then: muster raft recover --rejoin")
 
-    doctor_until(survivor, there)
+    doctor_finds(survivor, there)
     survivor.start()
     wait_for(lambda: "--rejoin" in old.log(), IN_TIME_S, "it is not told")
-    doctor_until(survivor, there)
-    doctor_until(old, here)
+    doctor_finds(survivor, there)
+    doctor_finds(old, here)
 
 
 def test_a_dead_member_fails(cluster: LocalCluster) -> None:
     healthy(cluster)
     one, _, dead = cluster.nodes
     dead.kill()
-    wait_for(lambda: answer_of(one, "status").verdict == "DEGRADED", IN_TIME_S, "not noticed")
+
+    def has_failed() -> bool:
+        """The cluster is degraded earlier, while the member is only suspected."""
+        problems = answer_of(one, "status").problems
+        return [(each.key, each.severity) for each in problems] == [("member", "error")]
+
+    wait_for(has_failed, IN_TIME_S, "not noticed")
     wait_for(lambda: not answer_of(one, "safe-to-stop").safe, IN_TIME_S, "it may be stopped")
 
     def named(found: Diagnosis) -> None:
@@ -283,7 +279,7 @@ def test_a_dead_member_fails(cluster: LocalCluster) -> None:
         assert found.the_failure()["check"] == "tcp"
         assert "musterd does not run there" in found.the_failure()["what"]
 
-    doctor_until(one, named)
+    doctor_finds(one, named)
 
 
 def test_a_minority_is_a_failure_within_the_time(cluster: LocalCluster) -> None:
@@ -296,7 +292,7 @@ def test_a_minority_is_a_failure_within_the_time(cluster: LocalCluster) -> None:
         assert found.code == 1
         assert ("status", "FAIL") in found.ill()
 
-    doctor_until(one, named)
+    doctor_finds(one, named)
 
 
 def test_a_name_twice_is_reported_before_and_after_the_start(make_cluster: MakeCluster) -> None:
@@ -315,10 +311,10 @@ def test_a_name_twice_is_reported_before_and_after_the_start(make_cluster: MakeC
         assert ("name", "FAIL") in found.ill()
         assert "2 members have the name n2" in found.of("name")[-1]["what"]
 
-    doctor_until(late, before)
+    doctor_finds(late, before)
     late.start()
     wait_for(lambda: len(answer_of(one, "members").members) == 3, IN_TIME_S, "it does not join")
-    doctor_until(one, after)
+    doctor_finds(one, after)
 
 
 def test_a_copied_state_directory_is_noticed_before_it_starts(
@@ -334,7 +330,7 @@ def test_a_copied_state_directory_is_noticed_before_it_starts(
         assert any("in use at its own address" in what for what in failures)
         assert any(f"in use at {one.host}:7411" in what for what in failures)
 
-    doctor_until(last, noticed)
+    doctor_finds(last, noticed)
 
 
 def test_a_voter_that_cannot_be_asked_is_not_taken_for_its_own_copy(files: LocalCluster) -> None:
@@ -348,7 +344,7 @@ def test_a_voter_that_cannot_be_asked_is_not_taken_for_its_own_copy(files: Local
         assert len(skipped) == 2, found.report
         assert all(f"in use at {node.host}:7411" in what for what in skipped)
 
-    doctor_until(node, still_a_voter)
+    doctor_finds(node, still_a_voter)
 
 
 def test_settings_that_differ_are_named(make_cluster: MakeCluster) -> None:
@@ -359,7 +355,7 @@ def test_settings_that_differ_are_named(make_cluster: MakeCluster) -> None:
     cluster.start()
     cluster.wait_for_leader()
     healthy(cluster)
-    found = doctor_until(one, just(("settings", "WARN")))
+    found = doctor_finds(one, just(("settings", "WARN")))
     (warned,) = found.of("settings", "n3")
     assert "gossip.probe_interval_s is 3.0 there and 1.0 here" in warned["what"]
 
@@ -374,7 +370,7 @@ def test_a_configuration_that_was_changed_is_a_warning_until_the_restart(
         assert ("applied", "WARN") in found.ill()
         assert "node.name" in found.of("applied")[0]["what"]
 
-    doctor_until(node, warned)
+    doctor_finds(node, warned)
 
 
 def test_a_port_and_a_name_that_are_taken_and_another_peer_are_reported(
@@ -393,7 +389,7 @@ def test_a_port_and_a_name_that_are_taken_and_another_peer_are_reported(
         assert {f["verdict"] for f in found.of("tcp", "n2")} == {"OK"}
         assert {f["verdict"] for f in found.of("way-back", "n2")} == {"SKIP"}
 
-    doctor_until(one, told, "--peer", nobody)
+    doctor_finds(one, told, "--peer", nobody)
 
 
 def test_modes_of_secret_and_directory_are_checked(files: LocalCluster) -> None:
@@ -406,10 +402,10 @@ def test_modes_of_secret_and_directory_are_checked(files: LocalCluster) -> None:
         assert found.code == 1
         assert found.ill("FAIL") == [("secret", "FAIL"), ("state-dir", "FAIL")], found.report
 
-    doctor_until(node, both)
+    doctor_finds(node, both)
     state.chmod(0o755)
     files.secret_file.chmod(0o600)
-    doctor_until(node, just(("state-dir", "WARN")))
+    doctor_finds(node, just(("state-dir", "WARN")))
 
 
 @pytest.mark.root
@@ -427,12 +423,12 @@ def test_damage_of_what_a_stopped_voter_has_stored_fails(cluster: LocalCluster) 
     def damaged(found: Diagnosis) -> None:
         assert (found.code, found.the_failure()["check"]) == (1, "state-dir")
 
-    doctor_until(node, no_failure)
+    doctor_finds(node, no_failure)
     (journal,) = (node.directory / "state").glob("journal-*.seg")
     data = bytearray(journal.read_bytes())
     data[len(data) // 2] ^= 1
     journal.write_bytes(data)
-    found = doctor_until(node, damaged)
+    found = doctor_finds(node, damaged)
     assert str(journal) in found.the_failure()["what"]
     assert found.the_failure()["fix"].startswith("Move the state directory away")
     assert journal.read_bytes() == bytes(data), "evidence was changed"
@@ -446,7 +442,7 @@ def test_files_of_another_user_fail(files: LocalCluster) -> None:
         assert found.the_failure()["check"] == "state-dir"
         assert "superblock" in found.the_failure()["what"]
 
-    doctor_until(node, named)
+    doctor_finds(node, named)
 
 
 def both_behind(found: Diagnosis) -> None:
@@ -466,10 +462,10 @@ def test_a_wall_clock_that_is_an_hour_off_is_a_warning(
         cluster.wait_for_leader()
         healthy(cluster)
         clock.set(3_600)
-        found = doctor_until(cluster.nodes[0], just(("clock-skew", "WARN")))
+        found = doctor_finds(cluster.nodes[0], just(("clock-skew", "WARN")))
         (warned,) = found.of("clock-skew", "n2")
         assert "its clock is 60 minutes ahead of this one" in warned["what"]
-        doctor_until(off, both_behind)
+        doctor_finds(off, both_behind)
     finally:
         pid = off.pid
         cluster.close()
@@ -486,6 +482,6 @@ def test_a_daemon_that_is_stopped_in_its_tracks_fails_in_time(cluster: LocalClus
 
     node.signal(signal.SIGSTOP)
     try:
-        doctor_until(node, named)
+        doctor_finds(node, named)
     finally:
         node.signal(signal.SIGCONT)

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from hostkit.network import Lan, can_make_namespaces, cluster_on, lan
-from integration.test_doctor import Check, Diagnosis, all_well, doctor_until, healthy
+from integration.test_doctor import Check, Diagnosis, all_well, doctor_finds, healthy
 from muster.base.files import DiskFiles
 from muster.node.commands.local_cluster import LocalCluster
 
@@ -39,7 +39,7 @@ def hosts(network: Lan, tmp_path: Path) -> Iterator[LocalCluster]:
 
 def examined(hosts: LocalCluster, number: int, check: Check) -> Diagnosis:
     node = hosts.nodes[number - 1]
-    return doctor_until(node, check, prefix=node.prefix)
+    return doctor_finds(node, check, prefix=node.prefix)
 
 
 def verdicts(found: Diagnosis, check: str, about: str) -> list[str]:

@@ -154,9 +154,7 @@ def test_events_survive_kills_and_say_so(cluster: LocalCluster) -> None:
     wait_for(lambda: events(witness, "member.recovered"), IN_TIME_S, "its return is not told")
 
 
-def handed_over(cluster: LocalCluster) -> LocalNode | None:
-    """The leader, stopped and started again, if it handed over: it gives the next one a second for
-    that, and on a busy host that may be too short."""
+def test_a_stop_in_order_and_its_handover_are_events(cluster: LocalCluster) -> None:
     leader = cluster.wait_for_leader()
     others = [node for node in cluster.nodes if node is not leader]
     starts = len(events(leader, "node.started"))
@@ -164,13 +162,7 @@ def handed_over(cluster: LocalCluster) -> LocalNode | None:
     wait_for(lambda: cluster.leader(others), IN_TIME_S, "no next leader")
     leader.start()
     wait_for(lambda: len(events(leader, "node.started")) > starts, IN_TIME_S, "it does not start")
-    lost = events(leader, "leadership.lost")
-    return leader if lost and lost[-1]["cause"] == "handed-over" else None
-
-
-def test_a_stop_in_order_and_its_handover_are_events(cluster: LocalCluster) -> None:
-    leader = wait_for(lambda: handed_over(cluster), IN_TIME_S, "no leader hands over")
-    others = [node for node in cluster.nodes if node is not leader]
+    assert events(leader, "leadership.lost")[-1]["cause"] == "handed-over"
     assert any(events(node, "leadership.won") for node in others)
     for node in others:
         wait_for(lambda n=node: leader.name in stopped(n), IN_TIME_S, "its stop is not told")

@@ -118,21 +118,16 @@ def test_each_snapshot_has_all_that_was_acknowledged_before(link, tmp_path, way,
     script = f"cd {tmp_path}/original; exec $0 -c '{code}' {ledger} {way}"
     with running("cgroup", "sh", "-c", script, sys.executable) as source:
         wait_for(lambda: ledger.exists() and ledger.read_bytes(), 20, "its first write")
-        done = 0
         frozen = 0
-        for number in range(1, 3 * snapshots):
+        for number in range(1, snapshots + 1):
             acknowledged = int(ledger.read_text())
             report = link.take(number, source)
-            if not report.why_not:  # on a busy machine, a pause may be too long
-                assert report.pause_s < 2.5
-                frozen += report.pause_s > 0  # not if the program has not written since
-                shutil.rmtree(tmp_path / "tried", ignore_errors=True)
-                shutil.copytree(tmp_path / "copy", tmp_path / "tried")
-                assert newest(tmp_path / "tried", way) >= acknowledged
-                done += 1
-            if done == snapshots:
-                break
-        assert done == snapshots, report.why_not
+            assert not report.why_not
+            assert report.pause_s < 2.5
+            frozen += report.pause_s > 0  # not if the program has not written since
+            shutil.rmtree(tmp_path / "tried", ignore_errors=True)
+            shutil.copytree(tmp_path / "copy", tmp_path / "tried")
+            assert newest(tmp_path / "tried", way) >= acknowledged
         assert frozen > snapshots // 2
     assert link.take(LIVE, "").mark == VolumeVersion(TERM, LIVE)
     last = newest(tmp_path / "copy", way)

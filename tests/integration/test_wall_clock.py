@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import itertools
 import json
 import subprocess
 import sys
@@ -128,10 +127,7 @@ def stamps(node: LocalNode) -> list[str]:
 def test_wall_clocks_that_jump_elect_nobody_refuse_nothing_and_lose_nothing(
     clocks: dict[LocalNode, WallClock],
 ) -> None:
-    """One, all by the same, and each by another: seconds, an hour, and 400 days, and back.
-
-    On a busy host somebody may be elected at any time. Whoever is elected by a jump is elected each
-    time that the clocks jump so."""
+    """One, all by the same, and each by another: seconds, an hour, and 400 days, and back."""
     nodes = list(clocks)
     one = (1, 0, 0)
     all_of_it = (1, 1, 1)
@@ -141,22 +137,15 @@ def test_wall_clocks_that_jump_elect_nobody_refuse_nothing_and_lose_nothing(
         for which in (one, all_of_it, (0, 1, -1))
     ]
 
-    def set_all(ahead_s: list[int]) -> None:
-        for clock, seconds in zip(clocks.values(), ahead_s, strict=True):
-            clock.set(seconds)
-
-    def elects_nobody(before: list[int], after: list[int]) -> bool:
-        set_all(before)
-        known = campaigns(nodes)
-        set_all(after)
-        enough = writer.committed + PUTS
-        wait_for(functools.partial(writer.has_done, enough), WAIT_TIMEOUT_S, f"{after}")
-        assert not writer.errors, f"{after}: {writer.errors}"
-        return campaigns(nodes) == known
-
+    known = campaigns(nodes)
     with Writer(nodes) as writer:
-        for before, after in itertools.pairwise([[0, 0, 0], *steps, [0, 0, 0]]):
-            assert any(elects_nobody(before, after) for _ in range(3)), f"{before} to {after}"
+        for ahead_s in (*steps, [0, 0, 0]):
+            for clock, seconds in zip(clocks.values(), ahead_s, strict=True):
+                clock.set(seconds)
+            enough = writer.committed + PUTS
+            wait_for(functools.partial(writer.has_done, enough), WAIT_TIMEOUT_S, f"{ahead_s}")
+            assert not writer.errors, f"{ahead_s}: {writer.errors}"
+            assert campaigns(nodes) == known, f"{ahead_s}"
     with nodes[0].client() as client:
         for number in range(writer.committed):
             assert client.call("kv.get", key=f"k{number}").entry.value == b"%d" % number

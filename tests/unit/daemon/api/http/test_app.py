@@ -346,6 +346,7 @@ async def test_a_stream_has_a_status_for_an_early_error_and_a_line_for_a_late_on
         assert end["error"]["code"] == code
 
 
+@pytest.mark.slow
 async def test_a_quiet_stream_has_heartbeats(
     api: Api, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -354,11 +355,8 @@ async def test_a_quiet_stream_has_heartbeats(
     daemon.answers("events", SILENCE)
 
     async def expect(pattern: bytes, **headers: str) -> None:
-        for duration_s in (0.1, 1, 10):  # A busy machine may stand still for a whole short stream.
-            answer = await api.ask(f"GET /v1/events/stream?duration_s={duration_s}", **headers)
-            if re.fullmatch(pattern, answer.body):
-                return
-        pytest.fail(f"the stream is {answer.body[:200]!r}")
+        answer = await api.ask("GET /v1/events/stream?duration_s=2", **headers)
+        assert re.fullmatch(pattern, answer.body), answer.body[:200]
 
     await expect(rb"\n\n+")
     await expect(rb"(: keep-alive\n\n)+event: end\ndata: {}\n\n", accept="text/event-stream")

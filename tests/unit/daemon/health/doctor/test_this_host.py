@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import itertools
 import os
+import queue
 import socket
 import threading
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -188,21 +192,27 @@ def test_a_finding_is_json_as_it_stands() -> None:
 def test_a_name_that_hangs_delays_no_other(monkeypatch: pytest.MonkeyPatch) -> None:
     there = Address("10.0.0.2", 1)
     answered = threading.Event()
+    quick: queue.SimpleQueue[threading.Thread] = queue.SimpleQueue()
+
+    def readings() -> Iterator[float]:
+        """The time is up as soon as the two other lookups have ended."""
+        yield 0.0
+        for _ in range(2):
+            quick.get(timeout=30).join()
+        yield from itertools.repeat(this_host.LOOKUP_TIMEOUT_S)
 
     def addresses_of(host: HostName) -> list[Address]:
         if host.name == "hangs":
             answered.wait()
+        quick.put(threading.current_thread())
         if host.name == "nobody":
             raise socket.gaierror(socket.EAI_NONAME, "not known")
         return [there]
 
     monkeypatch.setattr(this_host, "addresses_of", addresses_of)
     hosts = [HostName(name, 1) for name in ("hangs", "nobody", "web2")]
-    for timeout_s in (0.05, 1.0, 10.0):  # On a busy machine, the threads begin late.
-        monkeypatch.setattr(this_host, "LOOKUP_TIMEOUT_S", timeout_s)
-        named, nameless = this_host.look_up(hosts)
-        if list(nameless.values()).count("no answer in time") == 1:
-            break
+    monkeypatch.setattr(this_host, "time", Mock(monotonic=readings().__next__))
+    named, nameless = this_host.look_up(hosts)
     answered.set()
     assert named == [there]
     assert nameless == {"hangs": "no answer in time", "nobody": "not known"}
