@@ -11,7 +11,6 @@ import random
 import shutil
 import signal
 import subprocess
-import tempfile
 import threading
 import time
 from collections.abc import Iterator
@@ -21,6 +20,7 @@ import pytest
 
 from hostkit.network import Lan, can_make_namespaces, lan, nodes_on
 from muster.node.commands.local_cluster import LocalCluster, wait_for
+from testkit.file_systems import public_directory
 
 PROGRAMS = Path("/usr/lib/postgresql/15/bin")
 HOSTS = ("10.77.0.1", "10.77.0.2", "10.77.0.3")
@@ -231,9 +231,7 @@ def group() -> Iterator[Group]:
     settings = {"worker": {"users": ["postgres"]}}
     with (
         lan(f"muster-{os.getpid()}", CLIENTS) as network,
-        tempfile.TemporaryDirectory(
-            prefix="muster-postgres-"
-        ) as directory,  # `tmp_path` is for root
+        public_directory() as directory,
         nodes_on(network, Path(directory), settings) as cluster,
     ):
         subprocess.run(["chown", "-R", "postgres:", directory], check=True)

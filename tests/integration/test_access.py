@@ -7,7 +7,6 @@ import os
 import re
 import subprocess
 import sys
-import tempfile
 from pathlib import Path
 
 import pytest
@@ -16,6 +15,7 @@ import muster
 from integration.conftest import fresh_network
 from muster.node.commands.local_cluster import LocalCluster, wait_for
 from testkit import daemons
+from testkit.file_systems import public_directory
 
 pytestmark = [pytest.mark.integration, pytest.mark.thorough, pytest.mark.xdist_group("access")]
 
@@ -26,14 +26,15 @@ SLEEP = ("--", "sleep", "1000")
 
 @pytest.fixture(scope="module")
 def host():
-    with tempfile.TemporaryDirectory() as directory:
-        Path(directory).chmod(0o755)
-        with LocalCluster(Path(directory), 1, network=fresh_network()) as cluster:
-            node = daemons.with_workers(cluster)
-            create_token(node, "first", "view")  # this waits for the cluster version
-            for name in ("shop", "bank"):
-                daemons.muster(node, "run", "--name", name, *USER, "--env", "PIN=4711", *SLEEP)
-            yield node
+    with (
+        public_directory() as directory,
+        LocalCluster(Path(directory), 1, network=fresh_network()) as cluster,
+    ):
+        node = daemons.with_workers(cluster)
+        create_token(node, "first", "view")  # this waits for the cluster version
+        for name in ("shop", "bank"):
+            daemons.muster(node, "run", "--name", name, *USER, "--env", "PIN=4711", *SLEEP)
+        yield node
 
 
 def create_token(host, name, role, *only):

@@ -7,7 +7,6 @@ import os
 import shutil
 import signal
 import subprocess
-import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -21,6 +20,7 @@ from muster.node.commands.local_cluster import LocalCluster, LocalNode, ask, wai
 from muster_protocol.control.store import KvPutParams
 from muster_protocol.errors import MusterError
 from testkit.daemons import IN_TIME_S, get, put, verdict
+from testkit.file_systems import public_directory
 
 NOBODY = 65534
 TMPFS_BYTES = ENOUGH_BYTES + 32 * 2**20
@@ -174,7 +174,7 @@ def as_nobody() -> Iterator[LocalCluster]:
     """A node alone that runs as a user without any right. Not below pytest's own directory: that is
     closed to other users, and opened in vain, as each run of pytest that begins closes it again."""
     with (
-        tempfile.TemporaryDirectory(prefix="muster-nobody-") as directory,
+        public_directory() as directory,
         LocalCluster(Path(directory), 1, network=fresh_network()) as cluster,
     ):
         cluster.directory.chmod(0o755)

@@ -9,7 +9,6 @@ import re
 import shutil
 import subprocess
 import sys
-import tempfile
 import zipfile
 from pathlib import Path
 
@@ -19,6 +18,7 @@ from acceptance import weights
 from integration.conftest import fresh_network
 from muster.node.commands.local_cluster import LocalCluster, wait_for
 from testkit.daemons import IN_TIME_S, answer_of, muster, with_workers
+from testkit.file_systems import public_directory
 from testkit.wheels import only_wheels, write_runtime, write_wheel
 
 pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("artifacts")]
@@ -29,9 +29,8 @@ PAGE = Path(__file__).parents[2] / "docs/programs/artifacts.md"
 @pytest.fixture(scope="module")
 def node():
     """One host, in a directory that other users can enter."""
-    with tempfile.TemporaryDirectory() as name:
+    with public_directory() as name:
         directory = Path(name)
-        directory.chmod(0o755)
         write_runtime(directory / "wheels")
         settings = {"worker": {"wheel_dirs": [f"{directory}/wheels"]}}
         with LocalCluster(directory, 1, network=fresh_network(), settings=settings) as cluster:

@@ -9,7 +9,6 @@ import signal
 import socket
 import subprocess
 import sys
-import tempfile
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -18,6 +17,7 @@ import pytest
 
 from muster.node.commands.local_cluster import LocalCluster, die_with_parent, wait_for
 from testkit.daemons import IN_TIME_S, muster
+from testkit.file_systems import public_directory
 
 pytestmark = [
     pytest.mark.integration,
@@ -131,7 +131,7 @@ def servers(network: str) -> Iterator[Callable[[], contextlib.AbstractContextMan
             yield
 
     # Only root may enter the directories of pytest.
-    with tempfile.TemporaryDirectory(prefix="muster-postgres-") as data:
+    with public_directory() as data:
         if nobody:
             os.chown(data, nobody, nobody)
         subprocess.run(

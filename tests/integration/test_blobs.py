@@ -7,7 +7,6 @@ import random
 import shutil
 import subprocess
 import sys
-import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -23,6 +22,7 @@ from muster.node.commands.local_cluster import LocalCluster, wait_for
 from testkit.api_shop import new_token
 from testkit.blobs import server_of, transient_bytes
 from testkit.daemons import IN_TIME_S, muster
+from testkit.file_systems import public_directory
 
 pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("blobs")]
 
@@ -32,7 +32,7 @@ DATA = random.Random(1).randbytes(MAPPED_BYTES_MIN + 1)
 @pytest.fixture(scope="module")
 def nodes():
     with (
-        tempfile.TemporaryDirectory() as directory,
+        public_directory() as directory,
         LocalCluster(Path(directory), 3, has_api=True, network=fresh_network()) as cluster,
     ):
         cluster.start()

@@ -10,7 +10,6 @@ import shutil
 import signal
 import subprocess
 import tarfile
-import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -30,6 +29,7 @@ from muster_protocol.programs.exchange import (
     StopInstance,
 )
 from muster_protocol.programs.records import Artifact, Container, Health, Task
+from testkit.file_systems import public_directory
 from testkit.gpus import FIRST, SECOND
 
 pytestmark = [pytest.mark.integration, pytest.mark.thorough, pytest.mark.root]
@@ -111,7 +111,7 @@ def podman(monkeypatch: pytest.MonkeyPatch) -> Iterator[Podman]:
         pytest.skip(f"needs {' and '.join(missing)}")
     for name in ("CONTAINERS_CONF", "CONTAINERS_STORAGE_CONF"):
         monkeypatch.setenv(name, "")
-    with tempfile.TemporaryDirectory() as directory:  # it may not have a long path
+    with public_directory() as directory:
         made = Podman(Path(directory))
         yield made
         remove_containers()

@@ -7,7 +7,6 @@ import os
 import random
 import subprocess
 import sys
-import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -27,6 +26,7 @@ from muster_protocol.limits import BLOB_RESERVE_BYTES
 from testkit.api_shop import new_token
 from testkit.blobs import server_of, transient_bytes
 from testkit.daemons import muster
+from testkit.file_systems import public_directory
 
 pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("durable-blobs")]
 
@@ -38,7 +38,7 @@ TIMEOUT_S = 90.0
 @pytest.fixture(scope="module")
 def nodes():
     with (
-        tempfile.TemporaryDirectory() as directory,
+        public_directory() as directory,
         LocalCluster(Path(directory), 3, has_api=True, network=fresh_network()) as cluster,
     ):
         cluster.start()

@@ -9,7 +9,6 @@ import re
 import shutil
 import signal
 import subprocess
-import tempfile
 from pathlib import Path
 
 import pytest
@@ -21,6 +20,7 @@ from integration.test_worker import Worker
 from muster.node.commands.local_cluster import LocalCluster, ask, wait_for
 from muster_protocol.programs.images import architecture_of
 from testkit import daemons
+from testkit.file_systems import public_directory
 from testkit.image_archives import fake_docker, saved_image
 from testkit.registry import busybox_layer, serving
 
@@ -99,7 +99,7 @@ def running():
     if missing := [name for name in ("podman", "runc", "busybox") if shutil.which(name) is None]:
         pytest.skip(f"needs {' and '.join(missing)}")
     with contextlib.ExitStack() as stack:
-        directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        directory = Path(stack.enter_context(public_directory()))
         registry = stack.enter_context(serving("127.0.0.1"))
         settings = {"worker": {"images": ["*"], "pushed_images": ["own:*"]}}
         cluster = LocalCluster(directory, 2, founders=1, network=fresh_network(), settings=settings)

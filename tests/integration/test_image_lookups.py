@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
-import tempfile
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -20,6 +19,7 @@ from muster.worker.containers.image_lookups import ImageLookups
 from muster.worker.containers.podman import Podman
 from muster_protocol.programs.images import ImageLookup
 from muster_protocol.programs.records import Container, Health, Task
+from testkit.file_systems import public_directory
 from testkit.registry import UNDATED, serving
 
 pytestmark = [pytest.mark.integration, pytest.mark.root]
@@ -81,7 +81,7 @@ class Host:
 def host():
     if missing := [name for name in ("podman", "runc", "busybox") if shutil.which(name) is None]:
         pytest.skip(f"needs {' and '.join(missing)}")
-    with tempfile.TemporaryDirectory() as directory, serving("127.0.0.1") as registry:
+    with public_directory() as directory, serving("127.0.0.1") as registry:
         yield Host(Path(directory), registry)
 
 

@@ -10,7 +10,6 @@ import re
 import shutil
 import subprocess
 import sys
-import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -20,6 +19,7 @@ from hostkit.network import can_make_namespaces
 from muster.node.commands.local_cluster import wait_for
 from muster.postgres.commands.applications import creation_script
 from muster.postgres.server.place import PSQL, run_tool
+from testkit.file_systems import public_directory
 
 SERVERS = sorted(Path("/usr/lib/postgresql").glob("*/bin/postgres"))
 
@@ -106,7 +106,7 @@ def sql(text: str, database: str = "shop", user: str = "postgres") -> str:
 @pytest.fixture(scope="module")
 def dumps() -> Iterator[dict[str, bytes]]:
     """Runs a server, which has lost two roles since it wrote these dumps."""
-    with tempfile.TemporaryDirectory() as directory, pytest.MonkeyPatch.context() as patch:
+    with public_directory() as directory, pytest.MonkeyPatch.context() as patch:
         variables = {
             "PATH": f"{SERVERS[-1].parent}:{os.environ['PATH']}",
             "MUSTER_POSTGRES": json.dumps({"directory": directory, "version": 15}),

@@ -8,7 +8,6 @@ import os
 import shutil
 import subprocess
 import sysconfig
-import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -17,6 +16,7 @@ import pytest
 from muster import __version__
 from muster.base.syncing import LIBRARY
 from testkit.builds import a_package, a_script, said, write_files
+from testkit.file_systems import public_directory
 
 TOOLS = ("apt-get", "gpg", "gpg-agent", "git", "cc", "objdump")
 pytestmark = pytest.mark.skipif(not all(map(shutil.which, TOOLS)), reason=f"needs {TOOLS}")
@@ -30,7 +30,7 @@ COMMIT = "git -c user.name=a -c user.email=a@example.org commit -q --allow-empty
 @pytest.fixture(scope="module", autouse=True)
 def keyring() -> Iterator[None]:
     """Its path is short, because it holds sockets."""
-    with tempfile.TemporaryDirectory() as home, pytest.MonkeyPatch.context() as patch:
+    with public_directory() as home, pytest.MonkeyPatch.context() as patch:
         patch.setenv("GNUPGHOME", home)
         create = ("gpg", "--batch", "--passphrase=", "--quick-generate-key")
         for name, usage in (("maintainer", "sign"), ("stranger", "sign"), ("certifier", "cert")):

@@ -10,7 +10,6 @@ import signal
 import socket
 import subprocess
 import sys
-import tempfile
 from pathlib import Path
 
 import pytest
@@ -19,6 +18,7 @@ import muster
 from integration.conftest import fresh_network
 from muster.node.commands.local_cluster import LocalCluster, wait_for
 from testkit import commandline, daemons
+from testkit.file_systems import public_directory
 
 pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("remote")]
 
@@ -55,13 +55,14 @@ def await_port(host: str, port: int) -> None:
 
 @pytest.fixture(scope="module")
 def cluster():
-    with tempfile.TemporaryDirectory() as directory:
-        Path(directory).chmod(0o755)
-        with LocalCluster(Path(directory), 3, has_api=True, network=fresh_network()) as made:
-            daemons.with_workers(made)
-            for node in made.nodes:
-                await_port(node.host, 7415)
-            yield made
+    with (
+        public_directory() as directory,
+        LocalCluster(Path(directory), 3, has_api=True, network=fresh_network()) as made,
+    ):
+        daemons.with_workers(made)
+        for node in made.nodes:
+            await_port(node.host, 7415)
+        yield made
 
 
 def environ_of(cluster, name):

@@ -9,7 +9,6 @@ import signal
 import subprocess
 import sys
 import tarfile
-import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -37,6 +36,7 @@ from muster_protocol.programs.records import (
     Program,
     Task,
 )
+from testkit.file_systems import public_directory
 
 pytestmark = [pytest.mark.integration, pytest.mark.thorough, pytest.mark.root]
 
@@ -121,7 +121,7 @@ def host(monkeypatch: pytest.MonkeyPatch, scope: Path) -> Iterator[Host]:
         pytest.skip(f"needs {' and '.join(missing)}")
     for name in ("CONTAINERS_CONF", "CONTAINERS_STORAGE_CONF"):
         monkeypatch.setenv(name, "")
-    with tempfile.TemporaryDirectory() as name, delegated() as group:  # no long path
+    with public_directory() as name, delegated() as group:
         directory = Path(name)
         (directory / "memory").mkdir()
         (directory / "systemd-run").write_text(SYSTEMD_RUN.format(scope.name))

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import runpy
-import tempfile
 from pathlib import Path
 
 from muster.node.commands.local_cluster import LocalCluster
 from testkit.daemons import muster, with_workers
+from testkit.file_systems import public_directory
 
 ASSISTANT = Path(__file__).parents[2] / "examples/chat/assistant.py"
 
@@ -22,7 +22,7 @@ def deploy(cluster, model, path, name):
 def running(network):
     """Yields the cluster and the `MockModel`."""
     with (
-        tempfile.TemporaryDirectory(prefix="muster-chat-") as directory,
+        public_directory() as directory,
         runpy.run_path(str(ASSISTANT.with_name("mock_model.py")))["MockModel"]() as model,
         LocalCluster(Path(directory), 3, network=network) as cluster,
     ):

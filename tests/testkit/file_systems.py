@@ -2,15 +2,26 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import tempfile
 import time
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 PROBE_BYTES = 2**20
+
+
+@contextlib.contextmanager
+def public_directory() -> Iterator[str]:
+    """A temporary directory that every user can enter, with a path that is short enough for a
+    socket and needs no quotes. TMPDIR promises none of that, and `tmp_path` is private."""
+    with tempfile.TemporaryDirectory(dir=os.path.realpath("/tmp")) as directory:
+        os.chmod(directory, 0o755)
+        yield directory
 
 
 def let_stamps_age(directory: Path) -> None:

@@ -6,7 +6,6 @@ import random
 import shutil
 import sqlite3
 import stat
-import tempfile
 from pathlib import Path
 
 import pytest
@@ -17,6 +16,7 @@ from muster_protocol.errors import StorageCorrupt, StorageError
 from muster_protocol.store.commands import KeyValue
 from muster_protocol.store.pages import seal
 from muster_simulator.machines.disk import SimDisk
+from testkit.file_systems import public_directory
 
 
 @pytest.fixture
@@ -139,7 +139,7 @@ def files_of_a_user():
     os.seteuid(former or 65534)
     try:
         with (
-            tempfile.TemporaryDirectory() as directory,
+            public_directory() as directory,
             contextlib.closing(DiskFiles(Path(directory) / "state")) as files,
         ):
             yield files

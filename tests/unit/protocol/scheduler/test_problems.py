@@ -351,7 +351,7 @@ def test_the_newest_lost_changes_are_reported_and_not_the_files_of_a_package() -
     ((severity, text, _),) = of_data(here, DataView(hosts=hosts))
     assert severity == "warning"
     copy = "n2 keeps a copy of wiki with any changes that the other hosts lack"
-    assert text.startswith(f"{copy}, until 2027-01-15 ")
+    assert text.startswith(f"{copy}, until {datetime.fromtimestamp(new.wall):%Y-%m-%d %H:%M:%S}")
     assert text.endswith(": /srv/.wiki.muster/aside-2 (one of 2: muster data wiki)")
 
 

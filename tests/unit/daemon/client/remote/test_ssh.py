@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import os
 import shutil
-import tempfile
 
 import pytest
 
 import muster
 from muster.client._remote.addresses import parse_addresses
 from muster.client._remote.ssh import Ssh
+from testkit.file_systems import public_directory
 
 SSH = shutil.which("ssh")
 
@@ -23,7 +23,7 @@ def config(tmp_path, monkeypatch):
     (tmp_path / "ssh").write_text(f'#!/bin/sh\nexec {SSH} -G -F {tmp_path}/config "$@"\n')
     (tmp_path / "ssh").chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
-    with tempfile.TemporaryDirectory(dir="/tmp") as short:
+    with public_directory() as short:
         monkeypatch.setenv("XDG_RUNTIME_DIR", short)
         yield tmp_path / "config"
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import socket
-import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -29,6 +28,7 @@ from muster_protocol.store.raft.survivors import Survey
 from muster_protocol.store.raft.witness import Promises, persist
 from muster_protocol.types import Address
 from testkit.commandline import Outcome, muster
+from testkit.file_systems import public_directory
 
 OLD = "b" * 32
 NEW = "9" * 32
@@ -307,8 +307,7 @@ def test_the_directory_is_the_configured_one_and_the_name_too(tmp_path: Path) ->
 
 def test_what_is_made_belongs_to_the_directorys_owner() -> None:
     """For root too: the daemon runs as another user."""
-    with tempfile.TemporaryDirectory() as parent:
-        Path(parent).chmod(0o755)  # those above it are everybody's to pass, as /var/lib is
+    with public_directory() as parent:
         state = a_state(Path(parent) / "state", 1)
         if os.geteuid() == 0:
             for path in [Path(state), *Path(state).iterdir()]:

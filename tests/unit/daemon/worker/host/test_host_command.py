@@ -52,7 +52,7 @@ def test_a_program_gets_its_variables_and_not_the_workers(commands: Commands) ->
         "PYTHONUNBUFFERED": "1",
         "PATH": "/x",
         "HOME": ME.pw_dir,
-        "SHELL": ME.pw_shell,
+        "SHELL": commands.accounts.find("").shell,
         "USER": ME.pw_name,
         "LOGNAME": ME.pw_name,
         "MUSTER_NODE": "n1",
@@ -140,10 +140,15 @@ def test_a_host_without_users_runs_no_commands(tmp_path: Path) -> None:
         commands.make("web", Task(), ("true",))
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to become another user")
-def test_a_program_of_a_user_who_may_not_log_in_can_start_a_shell() -> None:
-    assert pwd.getpwnam("nobody").pw_shell.endswith("/nologin")
-    assert Accounts(["nobody"]).find("").shell == "/bin/sh"
+@pytest.mark.parametrize(
+    ("login", "shell"),
+    [("/bin/zsh", "/bin/zsh"), ("/usr/sbin/nologin", "/bin/sh"), ("/bin/false", "/bin/sh")],
+)
+def test_a_program_can_start_a_shell_even_if_its_user_may_not_log_in(
+    login: str, shell: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pwd, "getpwnam", lambda _: pwd.struct_passwd((*ME[:6], login)))
+    assert Accounts([ME.pw_name]).find("").shell == shell
 
 
 def test_a_program_with_grants_gets_a_token_that_only_its_user_reads(commands: Commands) -> None:
