@@ -7,14 +7,8 @@ docs_dir: packaging/site
 site_dir: build/site
 use_directory_urls: false  # the pages also open from the disk; search needs a web server
 exclude_docs: __pycache__/
-# The decisions have their own index. The others are pointers at paths that released messages name.
-not_in_nav: |
-  /docs/internals/decisions/0*.md
-  /docs/*.md
-  /docs/operating/alarms.md
-  /docs/operating/api.md
-  /docs/operating/doctor.md
-  /docs/operating/events.md
+not_in_nav: /docs/internals/decisions/0*.md  # they have their own index
+hooks: [packaging/site_hook.py]  # redirects at the paths that earlier releases name
 
 validation:
   omitted_files: warn

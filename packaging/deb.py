@@ -48,6 +48,7 @@ from manpages import pages
 from muster import __version__
 from muster.base.syncing import LIBRARY
 from python_dists import build_dists
+from redirects import redirects
 from runtime_lock import runtime_lock
 from sbom import bill_of_materials
 
@@ -214,6 +215,8 @@ def _install_files(root: Path) -> None:
     for source_path in sorted(manual):
         name = source_path.relative_to(ROOT).as_posix()
         _write(root / "usr/share/doc/muster" / name, source_path.read_bytes())
+    for name, text in redirects().items():
+        _write(root / "usr/share/doc/muster" / name, text.encode())
     changelog = (ROOT / "CHANGELOG.md").read_bytes()
     _write(root / "usr/share/doc/muster/changelog.gz", _packed(changelog))
     for name, text in pages().items():

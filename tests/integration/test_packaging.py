@@ -262,6 +262,12 @@ def test_the_package_holds_what_the_documents_say(
     assert [path for path in packaged if f" .{path}" not in contents] == []
     for page in ("man1/muster.1.gz", "man8/musterd.8.gz", "man5/muster.toml.5.gz"):
         assert f"./usr/share/man/{page}" in contents
+    said("dpkg-deb", "--extract", package, tmp_path / "files")
+    documents = tmp_path / "files/usr/share/doc/muster"
+    for old, new in a_script("redirects", monkeypatch).MOVED.items():
+        page = documents / "docs" / old
+        link = re.findall(r"has moved to \[.+\]\((.+)\)", page.read_text())[0]
+        assert (page.parent / link).samefile(documents / "docs" / new)
     assert all(line.split()[1] == "root/root" for line in contents.splitlines())
     assert "muster.toml" not in said("dpkg-deb", "--info", package, "conffiles")
     (again,) = deb.build(tmp_path / "again", **made)

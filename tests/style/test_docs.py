@@ -5,11 +5,13 @@ from __future__ import annotations
 import argparse
 import re
 import shlex
+import shutil
 from pathlib import Path
 
 import pytest
 
 from muster.control.cli.main import complete_parser
+from testkit.builds import a_script
 
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
@@ -76,9 +78,28 @@ def test_the_pages_that_the_product_names_exist() -> None:
     assert sorted(link for link in named if not leads_somewhere(link, ROOT)) == []
 
 
-def test_the_pages_that_earlier_releases_name_exist() -> None:
+def test_the_shipped_manual_has_the_pages_that_earlier_releases_name(tmp_path, monkeypatch) -> None:
+    redirects = a_script("redirects", monkeypatch).redirects()
+    shipped = shutil.copytree(DOCS, tmp_path / "docs")
+    for name, text in redirects.items():
+        assert not (ROOT / name).exists(), "its redirect would replace this page"
+        (tmp_path / name).write_text(text, encoding="utf-8")
     alerts = [f"operating/alarms.md#muster{name.lower()}" for name in RELEASED_ALERTS.split()]
-    assert [link for link in [*RELEASED.split(), *alerts] if not leads_somewhere(link, DOCS)] == []
+    links = [(link, shipped) for link in [*RELEASED.split(), *alerts]]
+    links += [(link, tmp_path / name) for name in redirects for link in links_of(tmp_path / name)]
+    assert [each for each in links if not leads_somewhere(*each)] == []
+
+
+def test_make_docs_notices_a_site_without_a_redirect(tmp_path, monkeypatch) -> None:
+    redirects = a_script("redirects", monkeypatch)
+    (tmp_path / "docs").mkdir()
+    for name in ("votes.html", "locks.html"):
+        (tmp_path / "docs" / name).write_text('It has moved to <a href="python/votes.html">')
+    assert set(redirects.MOVED) - set(redirects.missing_from(tmp_path)) == {"votes.md"}
+
+
+def test_the_contents_are_the_only_file_directly_in_docs() -> None:
+    assert [path.name for path in DOCS.glob("[!.]*") if path.is_file()] == ["README.md"]
 
 
 def test_the_contents_and_the_site_list_each_page_in_the_same_order() -> None:
@@ -86,8 +107,7 @@ def test_the_contents_and_the_site_list_each_page_in_the_same_order() -> None:
     listed = [(DOCS / link).resolve() for link in links_of(index)]
     folder = DOCS / "internals/decisions"
     decisions = [folder / link for link in links_of(folder / "README.md")]
-    pointers = [DOCS / page for page in RELEASED.split()]
-    assert set(DOCS.rglob("*.md")) - {index, *listed, *decisions, *pointers} == set()
+    assert set(DOCS.rglob("*.md")) - {index, *listed, *decisions} == set()
 
     navigation = re.findall(
         r"- [^:\n]+: (\S+\.md)$", (ROOT / "mkdocs.yml").read_text(), re.MULTILINE
