@@ -193,8 +193,9 @@ def outages(records: Records) -> str:
 def database_outage() -> list[str]:
     """The row for `muster postgres`. It is no benchmark, so only the manual has its means."""
     text = (ROOT / "docs/trust/benchmarks.md").read_text(encoding="utf-8")
-    ((cuts, cells),) = re.findall(r"(?m)^\| seconds without commits, (\d+) power cuts (.+)$", text)
-    means = " and ".join(f"{mean} s" for mean in re.findall(r"([\d.]+)/", cells))
+    row = r"(?m)^\| seconds without commits, (\d+) power cuts \| [\d.]+ \| ([\d.]+) \|"
+    (cuts, first), (_, second) = re.findall(row, text)
+    means = f"{first} s and {second} s"
     what = "PostgreSQL that muster manages accepts commits again, and has lost none"
     return [what, f"{means} (means of {cuts} power cuts, with two releases of Patroni)", "-"]
 

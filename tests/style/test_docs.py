@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from deviations.table import DEVIATIONS
 from muster.control.cli.main import complete_parser
 from testkit.builds import a_script
 
@@ -113,6 +114,21 @@ def test_the_contents_and_the_site_list_each_page_in_the_same_order() -> None:
         r"- [^:\n]+: (\S+\.md)$", (ROOT / "mkdocs.yml").read_text(), re.MULTILINE
     )
     assert [ROOT / page for page in navigation if ROOT / page in listed] == listed
+
+
+@pytest.mark.parametrize(
+    ("pattern", "count"),
+    [
+        (r"(\d+) (?:patches|\[?planted defects)", len(list(ROOT.glob("tests/mutants/*.patch")))),
+        (r"from Raft in\s+\[?(\d+) ways", len(DEVIATIONS)),
+    ],
+    ids=["planted defects", "deviations"],
+)
+def test_a_count_in_the_manual_is_current(pattern: str, count: int) -> None:
+    pages = [page for page in PAGES if page.name != "CHANGELOG.md"]
+    assert {int(found) for page in pages for found in re.findall(pattern, prose_of(page))} == {
+        count
+    }
 
 
 def test_two_sites_shows_the_file_of_its_example() -> None:
