@@ -207,6 +207,7 @@ class Snapshots:
         """
         clocks = dict(zip(self._volume.tops, map(_clock, self._folders), strict=False))
         mapped_now = mapped(source) if source else set()
+        is_running = not is_quiescent
         if source and not is_quiescent:
             self.mapped |= mapped_now | mapped(source, only_writable=False)
         listing: Listing = {}
@@ -238,9 +239,15 @@ class Snapshots:
                     is_quiescent = self._wait_for_writes(source)
                 self._has_new_names |= stat.S_ISDIR(status.st_mode)
                 self._largest = max(self._largest, (space_of(status), path))
-                yield from self._read(
-                    path, status, target, stamp if is_trusted else (), is_unchanged
-                )
+                try:
+                    yield from self._read(
+                        path, status, target, stamp if is_trusted else (), is_unchanged
+                    )
+                except OSError as error:
+                    if not is_running or error.errno not in VANISHED:
+                        raise
+                    # It was deleted and made again, as SQLite's journal is. The pause will read it.
+                    self._has_new_names = True
             self.left_bytes -= sizes.get(path, 0)
         self._suspects = frozenset()
 

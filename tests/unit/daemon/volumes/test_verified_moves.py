@@ -173,6 +173,39 @@ def test_a_folder_that_vanishes_during_a_scan_spoils_no_snapshot(
     assert_equal(here, there)
 
 
+def test_a_file_that_is_deleted_and_made_again_during_a_scan_spoils_no_snapshot(
+    here, there, connection, monkeypatch
+):
+    """SQLite does that to its journal with each transaction."""
+    journal = here / "table"
+    journal.write_text("first")
+    pages = snapshot.pages
+
+    def between_transactions(path):
+        monkeypatch.setattr(snapshot, "pages", pages)
+        journal.unlink()
+        try:
+            yield from pages(path)
+        finally:
+            journal.write_text("second")
+
+    monkeypatch.setattr(snapshot, "pages", between_transactions)
+    assert not connection.snapshot().why_not
+    assert (there / "table").read_text() == "second"
+    assert_equal(here, there)
+
+
+def test_a_file_that_cannot_be_opened_during_the_pause_fails_the_snapshot(
+    here, connection, monkeypatch
+):
+    def not_found(_path):
+        raise FileNotFoundError(errno.ENOENT, "No such file or directory")
+
+    (here / "table").write_text("new")
+    monkeypatch.setattr(snapshot, "pages", not_found)
+    assert "No such file" in connection.snapshot().why_not
+
+
 def test_holes_are_neither_read_nor_written(here, there, connection):
     with (here / "map").open("wb") as file:
         file.write(b"x" * 3 * channel.BLOCK)
