@@ -152,7 +152,10 @@ class LocalNode:
         self.prefix: tuple[str, ...] = ()
         """A command that runs the daemon, such as `ip netns exec NAME`."""
         self._is_favoured = cluster.size > JOINED_MAX and number <= cluster.founders
-        self.directory.mkdir(parents=True, exist_ok=True)
+        if not self.directory.exists():
+            self.directory.mkdir(parents=True, exist_ok=True)
+            # The programs' users pass through, whatever the umask is.
+            self.directory.chmod(self.directory.stat().st_mode | 0o111)
         config = self._config(number, settings or {})
         if settings or not self._is_configured(config):
             self.config_path.write_text(config, encoding="utf-8")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 import psutil
@@ -32,6 +33,15 @@ def test_settings_of_any_section_stand_beside_those_of_the_cluster(tmp_path: Pat
     assert not loaded.recorder.enabled
     assert (loaded.http.bind, loaded.http.port) == ("127.0.0.4", 0)
     assert loaded.node.name == "n4"
+
+
+def test_the_users_of_programs_can_enter_a_node_whatever_the_umask_is(tmp_path: Path) -> None:
+    previous = os.umask(0o077)
+    try:
+        (node,) = LocalCluster(tmp_path, 1).nodes
+    finally:
+        os.umask(previous)
+    assert node.directory.stat().st_mode & 0o777 == 0o711
 
 
 def test_the_first_nodes_found_the_cluster_and_the_others_join(tmp_path: Path) -> None:
