@@ -407,6 +407,10 @@ def test_a_call_of_all_instances_has_a_line_for_each(daemon: FakeDaemon, at: Mus
 # --- state ----------------------------------------------------------------------------------------
 
 
+def local_time(wall: float) -> str:
+    return f"{datetime.datetime.fromtimestamp(wall):%Y-%m-%d %H:%M:%S}"
+
+
 def test_state_shows_fields_and_plans(daemon: FakeDaemon, at: Muster) -> None:
     state = {"total": 3, "names": {"a": 1}}
     timers = [(3661.0, "Add", {"amount": 2})]
@@ -416,7 +420,7 @@ def test_state_shows_fields_and_plans(daemon: FakeDaemon, at: Muster) -> None:
     assert shown[0].endswith(", 9 B of 99 B")
     fields = [line.split(maxsplit=1) for line in shown[1:4]]
     assert fields == [["FIELD", "VALUE"], ["total", "3"], ["names", '{"a": 1}']]
-    assert shown[4].startswith("planned: Add amount=2 at 1970-01-01 ")
+    assert shown[4].startswith(f"planned: Add amount=2 at {local_time(3661)}")
     assert at("state", "show", "counter", "--apart").out.startswith("no host has run counter ")
 
 
@@ -430,7 +434,7 @@ def test_state_shows_what_has_begun_and_the_beginning_of_long_values(
     )
     daemon.answers("programs.state", answer)
     mail, pay = at("state", "show", "shop").out.splitlines()[-2:]
-    assert mail.startswith(f"planned: Mail text={'x' * 39}… at 1970-01-01 ")
+    assert mail.startswith(f"planned: Mail text={'x' * 39}… at {local_time(0)}")
     assert pay == "begun: Pay n=1"
 
 
@@ -502,7 +506,9 @@ def test_the_state_of_another_side_is_shown_with_what_became_of_it(
     answer = StateResult(name="counter", state={}, wall=0.0, size=9, size_max=99, apart=apart)
     daemon.answers("programs.state", answer)
     last = at("state", "show", "counter").out.splitlines()[-1]
-    assert last.startswith("web2 ran it without the cluster from 1970-01-01 ")
+    assert last.startswith(
+        f"web2 ran it without the cluster from {local_time(0)} to {local_time(9)}"
+    )
     assert last.endswith("is not merged: no Merge")
     shown = at("state", "show", "counter", "--apart").out.splitlines()
     assert (shown[0], shown[-1].split()) == (last, ["total", "7"])

@@ -6,6 +6,7 @@ import os
 import re
 import shlex
 from collections.abc import Callable
+from datetime import datetime
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -487,7 +488,7 @@ def test_a_job_that_another_command_ends_fails_its_own(
 def test_a_schedule_is_shown_with_its_next_run_and_the_hosts(at: Muster) -> None:
     outcome = at("run", "--name", "backup", "--cron", "0 3 * * *", "--", "exit", "0", "1")
     assert outcome.code == 0
-    assert "next run 1970-01-01" in outcome.out
+    assert f"next run {datetime.fromtimestamp(7200):%Y-%m-%d %H:%M}" in outcome.out
     assert "h2" in outcome.out
     wrong = at("run", "--name", "other", "--cron", "0 3 * * *", "--", "missing")
     assert wrong.code == 1, "nobody would notice before the night"
