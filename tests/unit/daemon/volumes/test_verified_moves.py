@@ -284,7 +284,8 @@ def test_a_program_leaves_a_full_disk_without_a_seal(here, there, connection, mo
 
     monkeypatch.setattr(VolumeMetadata, "write_seal", full)
     report = connection.finish()
-    assert (report.mark, report.warning[:26]) == (SEALED, "its last host had no space")
+    assert report.mark == SEALED
+    assert report.warning.startswith("its last host could not write a seal")
 
 
 def test_a_move_to_an_older_release_is_not_verified(here, there, monkeypatch):
