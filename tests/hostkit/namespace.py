@@ -10,6 +10,7 @@ import os
 import signal
 import subprocess
 import sys
+import uuid
 from collections.abc import Sequence
 from concurrent.futures import Executor
 from pathlib import Path
@@ -37,10 +38,12 @@ mount -t sysfs sysfs /sys
 mount -t cgroup2 none /sys/fs/cgroup
 mount --bind "$1" /srv
 [ -z "$2" ] || mount -t tmpfs tmpfs /dev/shm
+mount --bind "$3" /proc/sys/kernel/random/boot_id
 echo up
 exec sleep infinity
 """
-"""libfaketime leaves files in /dev/shm if a process is killed."""
+"""libfaketime leaves files in /dev/shm if a process is killed. Without a new boot id, a worker
+would count as a clone whenever its disk gets another loop device."""
 
 ENTER: Final = 'mkdir -p "$0/$4" && echo $$ >"$0/$4/cgroup.procs" && exec "$@"'
 """Gives `python -P -m MODULE` a control group with the module's name."""
@@ -101,7 +104,8 @@ class NamespaceHost(Host):
         LOG.info("%s boots", self.name)
         assert not self.is_up, f"{self.name} runs already"
         unshare = ["unshare", "--net", "--mount", "--propagation=slave", "sh", "-ec", INIT, "sh"]
-        argv = [*unshare, self.volumes, "clock" if self.clock else ""]
+        (boot_id := self.node.directory / "boot_id").write_text(f"{uuid.uuid4()}\n")
+        argv = [*unshare, self.volumes, "clock" if self.clock else "", boot_id]
         self._holder = subprocess.Popen(argv, stdout=subprocess.PIPE, start_new_session=True)
         with self._holder.stdout as said:
             assert said.readline() == b"up\n", f"{self.name} does not boot"
