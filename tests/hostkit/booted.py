@@ -90,7 +90,9 @@ class BootedHost(SystemdHost):
         self._mount()
 
     def _mount(self) -> None:
-        mount_overlay(self._layers, self.disk.path / "upper", self.root)
+        # dpkg links each file that it replaces. Without the option, that copies and syncs the file.
+        mount_overlay(self._layers, self.disk.path / "upper", self.root, "metacopy=on")
+        (self.root / "etc/apt/sources.list").write_text("")  # apt would read Debian's lists in vain
         (self.root / "etc/machine-id").write_text(f"{self.number:032x}\n")
         (self.root / "etc/hostname").write_text(f"{self.name}\n")
         binds = {

@@ -103,13 +103,14 @@ FULL: Final = MINIMAL.having(
 """All that the manual asks for, and two firewalls."""
 
 
-def mount_overlay(layers: Sequence[Path], upper: Path, root: Path) -> None:
+def mount_overlay(layers: Sequence[Path], upper: Path, root: Path, *more: str) -> None:
+    """`more`: options of the mount."""
     work = upper.with_suffix(".work")
     for directory in (upper, work, root):
         directory.mkdir(exist_ok=True)
     upper.chmod(0o755)
     options = f"lowerdir={':'.join(map(str, layers))},upperdir={upper},workdir={work}"
-    _run("mount", "-t", "overlay", "overlay", "-o", options, root)
+    _run("mount", "-t", "overlay", "overlay", "-o", ",".join([options, *more]), root)
 
 
 def _layer(kind: str, below: Sequence[Path], script: str, given: Path | None = None) -> Path:
