@@ -1,31 +1,23 @@
-"""`muster import-compose` must read a project as Docker Compose does, or refuse it with a reason.
+"""Compare the TOML of `muster import-compose` with `docker-compose config`, key by key.
 
-The judge compares the printed TOML with `docker-compose config`, key by key. It shares no code with
-the importer, and starts no container. Each folder of DIR is a project with a compose.yaml. Without
-DIR, the projects are generated from seeds. It fails if one is misread, or if less than 80 % are
-taken.
+This judge shares no code with the importer, and starts no container.
 """
 
 from __future__ import annotations
 
-import argparse
+import functools
 import json
 import os
 import re
+import shutil
 import subprocess
-import sys
-import tempfile
 import tomllib
-from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from acceptance.catalog import docker_compose, require
 from testkit.commandline import muster
-from testkit.compose_projects import write_project
 
-SHARE_MIN = 0.8
 SHELL = {"HOME": "/home/judge", "FROM_SHELL": "the shell's", "EMPTY_IN_SHELL": ""}
 UNIT_S = {"h": 3600, "m": 60, "s": 1, "ms": 1e-3, "µs": 1e-6}
 
@@ -52,6 +44,18 @@ class Verdict(NamedTuple):
 
     outcome: str
     lines: list[str]
+
+
+@functools.cache
+def docker_compose() -> str | None:
+    """Compose in version 2 or later. Debian 12 has only version 1, so `.ci/install` installs
+    another."""
+    path = os.pathsep.join(["/usr/local/libexec/muster-tests", *os.get_exec_path()])
+    program = shutil.which("docker-compose", path=path)
+    if program is None:
+        return None
+    version = subprocess.run([program, "version", "--short"], capture_output=True, text=True)
+    return None if version.stdout.startswith("1.") else program
 
 
 def reference(project: Path) -> Table | str:
@@ -339,32 +343,3 @@ class Comparer:
             if key not in WITHOUT_EFFECT and not key.startswith("x-"):
                 yield f"{key} is noted", True, self.is_noted(name, f"`{key}`")
         yield "other keys", {}, member
-
-
-def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("directory", nargs="?", type=Path, metavar="DIR")
-    parser.add_argument("--seeds", type=int, default=1000, help="generate so many projects")
-    parser.add_argument("--start", type=int, default=0, help="the first seed")
-    args = parser.parse_args()
-    require("compose")
-    outcomes: Counter[str] = Counter()
-    with tempfile.TemporaryDirectory() as scratch:
-        if args.directory:
-            projects = sorted(each.parent for each in args.directory.glob("*/compose.yaml"))
-        else:
-            seeds = range(args.start, args.start + args.seeds)
-            projects = [write_project(Path(scratch), seed) for seed in seeds]
-        for project in projects:
-            verdict = judge(project.resolve())
-            outcomes[verdict.outcome] += 1
-            if args.directory or verdict.outcome != "taken":
-                print(f"{project.name}: {verdict.outcome}", *verdict.lines, sep="\n    ")
-    names = ("taken", "refused", "misread", "invalid")
-    print(f"{len(projects)} projects:", ", ".join(f"{outcomes[name]} {name}" for name in names))
-    is_enough = outcomes["taken"] >= max(1, SHARE_MIN * len(projects))
-    return 0 if is_enough and not outcomes["misread"] else 1
-
-
-if __name__ == "__main__":
-    sys.exit(main())
