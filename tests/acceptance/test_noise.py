@@ -1,21 +1,15 @@
 """Simulate a month of ordinary operation, and check that only real faults cause alerts.
 
-Run by `make acceptance NAME=noise` (a minute or two). Four hosts have nightly backups, weekly
-reports, hourly jobs, log rotation, package upgrades, reboots, a rolling upgrade of muster, a slow
-day, and a laptop that is off at night. Nobody should hear of these. Operators must hear of five
-real faults among them.
+Four hosts have nightly backups, weekly reports, hourly jobs, log rotation, package upgrades,
+reboots, a rolling upgrade of muster, a slow day, and a laptop that is off at night. Nobody should
+hear of these. Operators must hear of five real faults among them.
 
 The product's own code decides: the evaluator of vital signs, the problems of members and
-programs, and the policy of messages. Time is virtual, and each host is read once a minute. The exit
-code is 1 if there was a message on which nobody had to act, or if a fault caused none.
+programs, and the policy of messages. Time is virtual, and each host is read once a minute.
 """
 
-from __future__ import annotations
-
-import argparse
 import random
-import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from types import SimpleNamespace
 from typing import Any, Final, NamedTuple
@@ -254,28 +248,22 @@ class Month:
                     events.append(Sent(effect.channel))
 
 
-def main() -> int:
-    argparse.ArgumentParser(description=__doc__).parse_args()
+def objections(messages: Iterable[tuple[float, Message]]) -> Iterator[str]:
+    """The lines that nobody needed, and the faults of which nobody has heard."""
     heard = set[str]()
-    unneeded = 0
-    for at, message in Month().run():
+    for at, message in messages:
         for line in message.text.splitlines():
-            if line.startswith(" "):
-                continue
-            causes = (
+            causes = {
                 fault
                 for fault, (begins, ends, words) in FAULTS.items()
                 if begins <= at / DAY <= ends and any(word in line for word in words)
-            )
-            cause = next(causes, "")
-            heard.add(cause)
-            unneeded += not cause
-            time = f"{datetime.fromtimestamp(BEGIN + at, UTC):%a %d %b %H:%M}"
-            print(f"{time} | {line} | {cause or 'NOBODY NEEDED IT'}", flush=True)
-    missing = [fault for fault in FAULTS if fault not in heard]
-    print(f"\n{unneeded} lines that nobody needed; no message about: {', '.join(missing) or '-'}")
-    return 1 if unneeded or missing else 0
+            }
+            if not line.startswith(" "):
+                heard |= causes
+                if not causes:
+                    yield f"nobody needed this on day {at / DAY:.2f}: {line}"
+    yield from (f"no message says that {fault}" for fault in FAULTS if fault not in heard)
 
 
-if __name__ == "__main__":
-    sys.exit(main())
+def test_each_real_fault_causes_an_alert_and_nothing_else_does() -> None:
+    assert not list(objections(Month().run()))
