@@ -16,9 +16,9 @@ ARGUMENTS = {"time": {"zone": "UTC"}, "mail": {"to": "bob", "text": "Tea?"}, "no
 class MockModel(ThreadingHTTPServer):
     request_queue_size = 128
 
-    def __init__(self, port=0):
-        super().__init__(("127.0.0.1", port), Handler)
-        url = f"http://127.0.0.1:{self.server_port}/v1"
+    def __init__(self, port=0, address="127.0.0.1"):
+        super().__init__((address, port), Handler)
+        url = f"http://{address}:{self.server_port}/v1"
         self.environ = {"CHAT_URL": url, "CHAT_MODEL": "mock"}
         self.ledger = []
         """The messages of each request, and the tokens of its whole answer."""
