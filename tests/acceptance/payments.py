@@ -8,119 +8,76 @@ an error. Of all other requests, some are answered with an error, late, or not a
 may have been done.
 """
 
-from __future__ import annotations
-
-import collections
 import contextlib
 import json
-import os
-import random
 import threading
 import time
-from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from pathlib import Path
-from typing import Any, Final
 
-import msgspec
-
-LATE_S: Final = 3.0
+LATE_S = 3.0
 """Longer than the client waits."""
 
-FAULTS: Final = {"error before": 0.1, "error after": 0.05, "no answer": 0.1, "late": 0.05}
+FAULTS = {"": 0.7, "error before": 0.1, "error after": 0.05, "no answer": 0.1, "late": 0.05}
 """The fraction of the requests that end so."""
 
 
-class Paid(msgspec.Struct):
-    """The payments with one key."""
+class PaymentService(ThreadingHTTPServer):
+    """It serves within a `with` block."""
 
-    amount: int = 0
-    charges: int = 0
-    refunds: int = 0
-
-
-class Ledger:
-    """All payments, as lines of a file: each is on the disk before its request is answered."""
-
-    def __init__(self, path: Path) -> None:
-        self._file = path.open("a")
+    def __init__(self, address, random):
+        super().__init__((address, 0), _Handler)
+        self.url = f"http://{address}:{self.server_port}"
+        self.random = random
+        self.charged = {}
+        """The amount of each key."""
+        self.refunded = set()
         self._lock = threading.Lock()
-        self.paid: dict[str, Paid] = collections.defaultdict(Paid)
-        """By key."""
-        self.repeated = 0
-        """Requests that the service has recognised by their keys."""
-        self.faults: collections.Counter[str] = collections.Counter()
 
-    def pay(self, key: str, amount: int) -> str:
+    def __enter__(self):
+        threading.Thread(target=self.serve_forever).start()
+        return self
+
+    def __exit__(self, *_):
+        self.shutdown()
+        self.server_close()
+
+    def pay(self, key, amount):
         """Charge, or refund. Returns why that is refused; "" if not."""
         with self._lock:
-            paid = self.paid[key]
-            if amount and paid.refunds:
+            if not amount:
+                self.refunded.add(key)
+            elif key in self.refunded:
                 return "this payment was taken back"
-            if amount and amount % 10 == 0:
+            elif amount % 10 == 0:
                 return "the card is refused"
-            if (paid.charges if amount else paid.refunds) > 0:
-                self.repeated += 1
-                return ""
-            self._file.write(json.dumps({"key": key, "amount": amount or -paid.amount}) + "\n")
-            self._file.flush()
-            os.fsync(self._file.fileno())
-            if amount:
-                paid.amount = amount
-                paid.charges = 1
             else:
-                paid.refunds = 1
+                self.charged.setdefault(key, amount)
             return ""
 
 
 class _Handler(BaseHTTPRequestHandler):
-    ledger: Ledger
-    chance: random.Random
-
-    def do_POST(self) -> None:
+    def do_POST(self):
         asked = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-        key = str(asked["key"])
-        amount = int(asked["amount"])
-        weights = [1.0 - sum(FAULTS.values()), *FAULTS.values()]
-        (fault,) = self.chance.choices(["", *FAULTS], weights)
-        if amount % 10 == 5:
+        (fault,) = self.server.random.choices(list(FAULTS), list(FAULTS.values()))
+        if asked["amount"] % 10 == 5:
             fault = "error after"
-        if fault:
-            self.ledger.faults[fault] += 1
         if fault == "error before":
             self._answer(503, "try again")
             return
         if fault == "late":
             time.sleep(LATE_S)  # a real service is slow, too
-        refusal = self.ledger.pay(key, amount)
+        refusal = self.server.pay(asked["key"], asked["amount"])
         if fault == "error after":
             self._answer(500, "internal error")
         elif fault != "no answer":
             self._answer(402 if refusal else 200, refusal)
 
-    def _answer(self, status: int, text: str) -> None:
+    def _answer(self, status, text):
         with contextlib.suppress(ConnectionError):  # the client has gone, perhaps with its host
             self.send_response(status)
             self.send_header("Content-Length", str(len(text)))
             self.end_headers()
             self.wfile.write(text.encode())
 
-    def log_message(self, *_: Any) -> None:
+    def log_message(self, *_):
         """Print nothing."""
-
-
-@contextlib.contextmanager
-def payment_service(path: Path, seed: int) -> Iterator[tuple[str, Ledger]]:
-    """Serve on loopback. `path`: of the ledger's file. Returns the service's address."""
-    ledger = Ledger(path)
-    attributes = {"ledger": ledger, "chance": random.Random(seed)}
-    server = ThreadingHTTPServer(("127.0.0.1", 0), type("Handler", (_Handler,), attributes))
-    server.daemon_threads = True
-    serving = threading.Thread(target=server.serve_forever)
-    serving.start()
-    try:
-        yield f"http://127.0.0.1:{server.server_port}", ledger
-    finally:
-        server.shutdown()
-        serving.join()
-        server.server_close()
