@@ -172,6 +172,39 @@ def test_programs_run_once_under_faults_and_all_run_after_the_heal(seed: int) ->
     assert report.verdict == "ok", f"seed {seed}: {report.checker}: {report.what}"
 
 
+@pytest.mark.parametrize(
+    ("who", "how", "off_s"),
+    [
+        ("leader", "stop", 1.0),
+        ("leader", "crash", 1.0),
+        ("leader", "crash", 7.0),
+        ("other", "crash", 4.0),
+    ],
+)
+async def test_an_outage_stays_in_the_status_while_a_daemon_restarts(
+    autojump_clock, who, how, off_s
+):
+    """Seen: the next leader granted the grace again, so all hosts said HEALTHY for 15 s."""
+    async with site() as here:
+        cluster = here.cluster
+        leader = cluster.leader()
+        other = next(sim for sim in cluster.nodes if sim is not leader)
+        await ask(leader, "hosts.drain", node=other.name)
+        await here.ask(
+            leader, "programs.put", name="web", program={**WEB["program"], "on": (other.name,)}
+        )
+        await trio.sleep(31.0)
+        returning = {"leader": leader, "other": other}[who]
+        await getattr(cluster, how)(returning)
+        await trio.sleep(off_s)
+        await cluster.start(returning)
+        for step in range(1, 45):
+            await trio.sleep(0.5)
+            has_heard = step * 0.5 >= 3.0
+            for sim in (each for each in cluster.nodes if has_heard or each is not returning):
+                assert (await ask(sim, "status")).verdict != "HEALTHY", (sim.name, step)
+
+
 async def test_a_program_that_no_host_can_run_is_a_problem(autojump_clock: object) -> None:
     async with site() as here:
         node, *_, last = here.cluster.nodes

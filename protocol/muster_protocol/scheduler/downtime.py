@@ -8,6 +8,9 @@ The leader reads its programs every 10 s, and every second while one is down. So
 outage within 10 s, and reports it `GRACE_S` later. A failed health check or probe gets less grace,
 because the outage may have begun up to 15 s before it.
 
+An outage that the last leader has reported gets no second grace. While there is one, the other
+nodes check every second whether they lead now, so that the error does not end between two leaders.
+
 The alert policy gets the problem with its earlier severity (`Problem.alert_severity`), so that the
 reboot of a service's only host raises no alert.
 """
@@ -16,7 +19,7 @@ from __future__ import annotations
 
 import collections
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -73,9 +76,10 @@ class _Outage(NamedTuple):
 class Downtime:
     """Remembers since when the leader has seen each outage."""
 
-    def __init__(self, *, was_blind: bool = False) -> None:
+    def __init__(self, *, was_blind: bool = False, reported: Collection[str] = ()) -> None:
         """`was_blind`: this node has had no quorum until now, so the outages that it finds first
-        may have lasted all that time."""
+        may have lasted all that time. `reported`: the `programs_with_errors` of the last leader."""
+        self._reported = reported
         self._since: dict[tuple[str, str], float] = {}
         self._was_blind = was_blind
         self._databases: dict[str, float] = {}
@@ -84,7 +88,7 @@ class Downtime:
 
     def is_urgent(self, now: float) -> bool:
         """Whether the programs should be read every second."""
-        if self._was_blind or now < self._stale_until:
+        if self._was_blind or self._reported or now < self._stale_until:
             return True
         starts = *self._since.values(), *self._databases.values()
         return any(now - since < URGENT_S for since in starts)
@@ -100,11 +104,14 @@ class Downtime:
         self._was_blind = False
 
         def began(outage: _Outage) -> float:
+            if outage.program in self._reported:
+                return now - GRACE_S
             declared_s = wall - overview.programs[outage.program].declared_wall
             return now - max(outage.condition.for_s, min(unseen_s, declared_s))
 
         self._since = {each[:2]: self._since.get(each[:2], began(each)) for each in outages}
         by_key = {(each.key, each.node): each for each in self._with_databases(problems, now)}
+        self._reported = ()
         explained = set(_explained(problems, overview))
         for name, part, condition, grace_s in outages:
             down_s = now - self._since[name, part]
@@ -119,11 +126,21 @@ class Downtime:
 
     def _with_databases(self, problems: Sequence[Problem], now: float) -> list[Problem]:
         """These problems, with an error for each database that is down."""
-        began = now - GRACE_S if now < self._stale_until else now
+
+        def began(key: str) -> float:
+            is_old = now < self._stale_until or key.partition(":")[2] in self._reported
+            return now - GRACE_S if is_old else now
+
         keys = (each.key for each in problems if each.key.partition(":")[0] == NO_COMMITS)
-        self._databases = {key: self._databases.get(key, began) for key in keys}
+        self._databases = {key: self._databases.get(key, began(key)) for key in keys}
         overdue = {key for key, since in self._databases.items() if since <= now - GRACE_S}
         return [_as_error(each) if each.key in overdue else each for each in problems]
+
+
+def programs_with_errors(problems: Iterable[Problem]) -> frozenset[str]:
+    """The programs and databases that these problems report as down, or as otherwise broken."""
+    keys = (each.key.partition(":") for each in problems if each.severity is Severity.ERROR)
+    return frozenset(name for kind, _, name in keys if kind in (*_ABOUT_PROGRAMS, NO_COMMITS))
 
 
 def _as_error(problem: Problem) -> Problem:

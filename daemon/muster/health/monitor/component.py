@@ -18,7 +18,7 @@ import trio
 from muster.base.vitals.kernel import Growth
 from muster.base.vitals.links import Clocks, Losses
 from muster.health.monitor.checks import Checks
-from muster.health.monitor.problems import SlowProblems, own_problems, problems_of
+from muster.health.monitor.problems import SlowProblems, own_problems
 from muster.health.monitor.recovery import Recovery
 from muster.runtime.actions import ActionContext, action
 from muster.runtime.agent import Agent
@@ -128,7 +128,7 @@ def spec(node: HealthContext) -> AgentSpec:
             cluster=before.cluster if before else ClusterHealth(node.me, node.name),
             read=read,
             follow_outages=follow_outages,
-            problems=functools.partial(problems_of, node),
+            problems=slow.all_problems,
             members=node.members,
             note_delay=clocks.heard,
             background=(Recovery(node, notify).serve, checks.serve),

@@ -29,7 +29,7 @@ from muster_protocol.health.problem_list import merged
 from muster_protocol.health.problems import Problem
 from muster_protocol.programs.records import DECODERS, DRAINS
 from muster_protocol.scheduler.databases import database_problems
-from muster_protocol.scheduler.downtime import Downtime
+from muster_protocol.scheduler.downtime import Downtime, programs_with_errors
 from muster_protocol.scheduler.lease_status import lease_problems, without_stale_reports
 from muster_protocol.scheduler.missed_targets import missed_targets
 from muster_protocol.scheduler.overview import (
@@ -87,8 +87,17 @@ class SlowProblems:
         self._others: tuple[Problem, ...] = ()
         self._led_at = -math.inf
         self._downtime = Downtime(was_blind=True)
+        self._reported: frozenset[str] = frozenset()
         self._is_urgent = trio.Event()
         self._is_urgent.set()
+
+    def all_problems(self) -> list[Problem]:
+        """`problems_of` this node. It remembers the outages among them, in case it leads next."""
+        problems = problems_of(self._node)
+        before, self._reported = self._reported, programs_with_errors(problems)
+        if self._reported - before:
+            self._is_urgent.set()
+        return problems
 
     async def read(self) -> tuple[Problem, ...]:
         """The present ones."""
@@ -123,7 +132,9 @@ class SlowProblems:
             self._node.job_successes = {}
             self._keepers = KeeperProblems()
             if standing is not Standing.ELECTING:
-                self._downtime = Downtime(was_blind=standing is not Standing.QUORATE)
+                self._downtime = Downtime(
+                    was_blind=standing is not Standing.QUORATE, reported=self._reported
+                )
             is_reported = now - self._led_at > HANDOVER_S  # by the next leader
             self._programs = () if is_reported else self._programs
         if self._downtime.is_urgent(now) or any(each.key == "lease" for each in self._programs):

@@ -24,6 +24,7 @@ from muster_protocol.scheduler.downtime import (
     RETURN_GRACE_S,
     URGENT_S,
     Downtime,
+    programs_with_errors,
 )
 from muster_protocol.scheduler.overview import InstanceView, Overview, RolloutView, RouteView
 from muster_protocol.types import Severity
@@ -167,3 +168,16 @@ def test_the_leader_reads_more_often_only_during_a_recent_outage():
     assert (downtime.is_urgent(1.0), downtime.is_urgent(URGENT_S)) == (True, False)
     downtime.escalated([], view(held()), now=2.0, wall=NOON)
     assert not downtime.is_urgent(3.0)
+
+
+def test_an_outage_that_the_last_leader_has_reported_gets_no_second_grace():
+    errors = [
+        Problem(key, "", Severity.ERROR, "", "", NOON) for key in ("program:wiki", "database:db")
+    ]
+    downtime = Downtime(reported=programs_with_errors(errors))
+    assert downtime.is_urgent(0.0)
+    found = [Problem(f"database:{name}", "", Severity.INFO, "", "", NOON) for name in ("db", "new")]
+    listed = downtime.escalated(found, view(held(Phase.STARTING)), now=0.0, wall=NOON)
+    assert programs_with_errors(listed) == {"wiki", "db"}
+    downtime.escalated([], view(held()), now=1.0, wall=NOON)
+    assert not downtime.escalated([], view(held(Phase.STARTING)), now=2.0, wall=NOON)
