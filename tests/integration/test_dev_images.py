@@ -12,7 +12,6 @@ from muster.node.commands.dev_hosts import Hosts
 from muster.node.commands.local_cluster import wait_for
 from muster.volumes.btrfs.image import why_no_image
 from muster.volumes.btrfs.tools import run
-from testkit.daemons import with_workers
 
 pytestmark = pytest.mark.slow
 
@@ -27,7 +26,7 @@ def in_use(directory: Path) -> list[str]:
 def test_dev_releases_the_images_of_a_killed_worker(lone_node, verb):
     if reason := why_no_image(lone_node.data_below, 2**28):
         pytest.skip(reason)
-    with_workers(lone_node.cluster)
+    lone_node.start_worker()
     muster = Path(sys.executable).with_name("muster"), "--socket", lone_node.socket
     volume = "--data", "/app", "--data-engine", "btrfs", "--data-size", "256M"
     program = "sh", "-c", "cd $MUSTER_DATA; touch started; exec sleep 600"

@@ -13,7 +13,7 @@ import pytest
 
 from muster.base.config.schema import DNS_PORT
 from muster.node.commands.local_cluster import HTTP_PORT, LocalCluster, wait_for
-from testkit.daemons import IN_TIME_S, answer_of, muster, with_workers
+from testkit.daemons import IN_TIME_S, answer_of, muster
 
 pytestmark = [pytest.mark.integration, pytest.mark.thorough]
 
@@ -37,7 +37,8 @@ def test_dig_and_prometheus_find_a_program(
     host = cluster.host(1)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as other:
         other.bind((host, DNS_PORT))
-        with_workers(cluster)
+        node.start_host()
+        cluster.wait_for_leader()
         muster(node, "run", "--name", "web", "--port", "http=8000", "--", "sleep", "1000")
         problems = [problem.what for problem in answer_of(node, "status").problems]
         assert any("n1 answers no DNS questions" in what for what in problems)

@@ -19,7 +19,7 @@ from muster.node.commands.tour import state_of
 from muster_protocol.control.programs import Declared, DeclaredTask
 from muster_protocol.control.store import KvGetParams, KvPutParams
 from muster_protocol.errors import MusterError
-from testkit.daemons import IN_TIME_S, answer_of, with_workers
+from testkit.daemons import IN_TIME_S, answer_of
 
 pytestmark = [
     pytest.mark.integration,
@@ -128,7 +128,8 @@ def test_a_leader_that_is_cut_off_is_fenced_and_the_others_go_on(
 def test_an_agent_counts_on_both_sides_of_a_partition(
     hosts: LocalCluster, network: Lan, tmp_path: Path
 ) -> None:
-    with_workers(hosts)
+    for node in hosts.nodes:
+        node.start_worker()
     first = hosts.wait_for_leader()
     page = (Path(__file__).parents[2] / "docs/python/agent-failures.md").read_text()
     _, _, rest = page.partition("`votes.py`:\n\n```python\n")

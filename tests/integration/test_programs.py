@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import shutil
 import signal
+import subprocess
+import sys
 from collections.abc import Callable
 from pathlib import Path
 
@@ -140,6 +142,20 @@ def test_a_group_starts_stops_and_moves_as_one(
     becomes("a", "b", "c")
     muster(other, "stop", "app")
     becomes("-c", "-b", "-a")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("argv", [("--", "sleep", "1000"), ("--once", "--", "true")])
+def test_run_waits_for_a_worker_that_starts_late(make_cluster, argv):
+    (node,) = (cluster := make_cluster(1)).nodes
+    cluster.start()
+    cluster.wait_for_leader()
+    command = sys.executable, "-m", "muster.control.cli.main", "--socket", node.socket, "run"
+    with subprocess.Popen([*command, "--name", "app", *argv], stderr=subprocess.PIPE) as run:
+        assert run.stderr.readline() == b"muster: app: waiting for muster-worker to start on n1\n"
+        assert b"systemctl enable --now muster-worker" in run.stderr.readline()  # after 10 s
+        node.start_worker()
+        assert run.wait(IN_TIME_S) == 0, run.stderr.read()
 
 
 ORDERS = """

@@ -99,7 +99,9 @@ def test_the_daemon_vouches_for_a_consumer_until_it_is_stopped_or_dead(
     """All three hold the GIL, and their daemon has restarted since they took their jobs. A fourth
     one holds it in the middle of a batch."""
     (tmp_path / "jobs.py").write_text(JOBS)
-    node = with_workers(make_cluster(1))
+    [node] = (cluster := make_cluster(1)).nodes
+    node.start_host()
+    cluster.wait_for_leader()
     muster(node, "run", str(tmp_path / "jobs.py"))
     with contextlib.ExitStack() as stack:
         queue = stack.enter_context(node.client(IN_TIME_S)).queue("jobs")

@@ -59,7 +59,9 @@ def cluster():
         public_directory() as directory,
         LocalCluster(Path(directory), 3, has_api=True, network=fresh_network()) as made,
     ):
-        daemons.with_workers(made)
+        for node in made.nodes:
+            node.start_host()
+        made.wait_for_leader()
         for node in made.nodes:
             await_port(node.host, 7415)
         yield made

@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from integration.test_whole_backup import until_workers_accept
 from muster import Health
 from muster.node.commands.local_cluster import LocalNode, wait_for
 from testkit.daemons import IN_TIME_S, muster, with_workers
@@ -292,7 +291,6 @@ def test_a_btrfs_volume_comes_back_from_an_archive_and_from_a_backup(make_cluste
     muster(node, *restore)
     node.start_host()
     new.wait_for_leader()
-    until_workers_accept(node, "app")
     muster(node, *restore)
     assert files(node) == saved
 

@@ -80,7 +80,6 @@ def test_a_cluster_comes_back_on_hosts_with_other_names(
     for node in new.nodes:
         node.start_host()
     until_members(first, 2)
-    until_workers_accept(first, "app")
     assert "--rename n2=NEW" in muster(first, *restore, code=1)
     muster(first, *restore, "--skip", "app")
     assert "app: its volume is on m2" in muster(first, *restore, "--rename", "n2=m2")
@@ -190,7 +189,9 @@ def test_a_backup_leaves_out_a_volume_that_a_newer_version_may_have_migrated(
 def test_a_running_program_without_a_replica_is_exported_at_one_moment(
     make_cluster: Callable[..., LocalCluster], tmp_path: Path
 ) -> None:
-    node = with_workers(make_cluster(1))
+    (node,) = make_cluster(1).nodes
+    node.start_host()
+    until_members(node, 1)
     count = "while i=$((i+1)); do echo $i >>$MUSTER_DATA/n; echo $i >>$MUSTER_DATA_2/n; done"
     muster(node, "run", "--name", "app", *TWO, "--", "sh", "-c", count)
     top = node.directory / "data/srv"

@@ -15,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from muster.node.commands.local_cluster import wait_for
-from testkit.daemons import muster, with_workers
+from testkit.daemons import muster
 
 WEB_SITE = Path(__file__).parent / "stand_ins/web_site.py"
 HTTP_PORT = 18080
@@ -40,7 +40,10 @@ class Sites:
         self.ledger.touch()
         self.context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         self._numbers = itertools.count()
-        with_workers(cluster)
+        for node in cluster.nodes:
+            if node not in cluster.running():
+                node.start_host()
+        cluster.wait_for_leader()
 
     def muster(self, *argv, code=0):
         return muster(self.cluster.running()[0], *map(str, argv), code=code)

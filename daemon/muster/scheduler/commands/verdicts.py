@@ -65,29 +65,29 @@ class Start:
         self._rolled_back: NotDone | None = None
         """Why the new version has failed, while the good one starts again."""
         self._refused: ProgramRow | None = None
-        """The state in which the wait has ended for lack of a host."""
+        """The state in which the program has lacked a host, if that is its error."""
 
     def update(self, context: Context, result: ProgramsResult) -> list[Activity]:
         """Take the newest state of the programs. Returns what is under way for this one."""
         row = next((each for each in result.programs if each.name == self.name), None)
         awaited = waiting.awaited_everywhere(result, [row] if row else [])
-        if awaited and not self._host_stall.is_too_long(awaited, now=waiting.now()):
-            return awaited
+        if awaited and self._host_stall.is_too_long(awaited, now=waiting.now()):
+            awaited = []
         try:
             current = self._follow(context, row)
         except NotDone as error:
+            self._refused = row if error.is_about_hosts and self._rolled_back is None else None
+            if awaited and self._refused:
+                return awaited
             self._end(error)
-            is_final = self._rolled_back is not None or not error.is_about_hosts
-            self._refused = None if is_final else row
             return []
-        if current is None:
+        if current is None and not awaited:
             self._end(None, row)
-        return current or []
+        return (current or []) + awaited
 
     def resume_if_outdated(self, context: Context, recheck: Recheck) -> None:
         """Go on waiting if the wait has ended with a refusal that no longer holds."""
-        if self._refused is not None and recheck.is_outdated(context, self._refused):
-            self._refused = None
+        if self.error and self._refused and recheck.is_outdated(context, self._refused):
             self.is_over = False
             self.error = None
             self._stall = Stall()

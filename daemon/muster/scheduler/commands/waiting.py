@@ -245,12 +245,12 @@ def until(
                 return result, True
             recheck.watch(result)
             instances = list(instances_of(result, host))
-            current = activities(instances) + awaited_everywhere(
-                result, () if host else result.programs
-            )
+            awaited = awaited_everywhere(result, () if host else result.programs)
+            current = activities(instances) + awaited
+            is_hopeless = progress == "refused" and not awaited
             if progress == "busy":
                 stall = Stall()
-            elif progress == "refused" or stall.is_too_long(current, now=now()):
+            elif is_hopeless or stall.is_too_long(current, now=now()):
                 if not any(recheck.is_outdated(context, row) for row, _ in instances):
                     return result, False
                 stall = Stall()
@@ -261,13 +261,12 @@ def until(
 
 
 def awaited_everywhere(result: ProgramsResult, rows: Iterable[ProgramRow]) -> list[Activity]:
-    """The waits for starting hosts of those programs that run everywhere, and have no host yet.
-    A starting host has no instance whose note could say so."""
+    """The waits for starting hosts of those programs that run everywhere. Such a host has no
+    instance yet whose note could say so."""
     return [
         Activity(name=row.name, text=str(note))
         for row in rows
         if row.program is not None and row.program.is_wanted and row.program.everywhere
-        if all(instance.is_refused for instance in row.copies)
         if (note := awaited_hosts(row.program, result.starting_hosts))
     ]
 

@@ -63,6 +63,7 @@ def site(daemon, monkeypatch):
         ((2,), ONLY_H2),
         ((2,), ("--replicas", "3", "--", "serve")),
         ((2,), ("--everywhere", "--on", "h2", "--", "serve")),
+        ((2,), ("--everywhere", "--", "serve")),
         ((2,), ("--once", "--on", "h2", "--", "exit", "0", "1")),
         ((2,), ("--cron", "@daily", *ONLY_H2)),
         ((0, 1, 2), ("--", "serve")),
@@ -118,6 +119,12 @@ def test_a_permanent_refusal_ends_the_command_promptly(site, options, member):
     outcome, took_s = site.muster("run", "--name", "web", *options, "--", "missing")
     assert (outcome.code, took_s < 5.0) == (1, True)
     assert AWAITS_H2 not in outcome.stderr
+
+
+def test_a_crash_is_reported_without_waiting_for_a_host_that_is_starting(site):
+    site.boot(2)
+    outcome, took_s = site.muster("run", "--name", "web", "--everywhere", "--", "exit", "3", "1")
+    assert (outcome.code, took_s < 5.0) == (1, True)
 
 
 def test_a_job_waits_for_a_worker_that_restarts(site):
