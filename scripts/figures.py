@@ -416,8 +416,7 @@ def command(name: str, record: Record) -> str:
             words.append(f"--{option}")
         elif value is not None and value is not False:
             words += [f"--{option}", *map(str, value if isinstance(value, list) else [value])]
-    target = "acceptance FULL=1" if name == "data" else "bench"
-    return f'`make {target} NAME={name} ARGS="{" ".join(words)}"`'
+    return f'`make bench NAME={name} ARGS="{" ".join(words)}"`'
 
 
 def commands(records: Records) -> str:

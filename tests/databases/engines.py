@@ -13,9 +13,7 @@ import struct
 import sys
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any, Final, Protocol
-
-import msgspec
+from typing import Any, Final, NamedTuple, Protocol
 
 REPLY_TIMEOUT_S: Final = 20.0
 """A frozen or busy database answers later. One that was killed closes the connection."""
@@ -122,8 +120,12 @@ class Postgres(_Sql):
     def __init__(self) -> None:
         super().__init__(5432)
         hello = struct.pack("!I", 3 << 16) + b"user\0postgres\0database\0postgres\0\0"
-        self.socket.sendall(struct.pack("!I", len(hello) + 4) + hello)
-        self._answer()
+        try:
+            self.socket.sendall(struct.pack("!I", len(hello) + 4) + hello)
+            self._answer()
+        except OSError:
+            self.close()
+            raise
 
     def ask(self, transaction: str) -> list[list[Any]]:
         text = transaction.encode() + b"\0"
@@ -218,7 +220,7 @@ class Redis(Stream):
         return "" if found == pages else f"{found} of {pages} pages"
 
 
-class Database(msgspec.Struct, frozen=True):
+class Database(NamedTuple):
     """`script`: starts it in the directory MUSTER_DATA. `user`: owns its files."""
 
     connect: Callable[[], Engine]
