@@ -1,18 +1,16 @@
 """Send requests to real daemons, and record the history."""
 
-from __future__ import annotations
-
 import contextlib
+import itertools
 import random
 import threading
 import time
-from collections.abc import Sequence
-from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any
 
+from hostkit.ledger import Ledger
+from hostkit.visitor import Visitor
 from muster.client.blocking import Client
 from muster.client.errors import BadRequest, Conflict, NotFound, Unknown
-from muster.node.commands.local_cluster import LocalNode
 from muster_protocol.control.store import KvChangeParams, KvGetParams, KvPutParams
 from muster_protocol.errors import MusterError
 from muster_simulator.checkers.history import (
@@ -22,112 +20,75 @@ from muster_simulator.checkers.history import (
     ReplyOutcome,
 )
 
-KEYS: Final = 12
-CALL_S: Final = 5.0
-STAY: Final = 0.9
+KEYS = 12
+CALL_TIMEOUT_S = 5.0
+STAY = 0.9
 """The probability that a client stays with its node."""
 
-WEIGHTS: Final = {"put": 4.0, "get": 4.0, "cas": 1.5, "delete": 0.5}
+WEIGHTS = {"put": 4.0, "get": 4.0, "cas": 1.5, "delete": 0.5}
 
 
-@dataclass
-class Outcomes:
-    """The number of operations by their result."""
+class Load(contextlib.ExitStack):
+    """Clients that together do `rate_per_s` operations while there is no fault."""
 
-    ok: int = 0
-    failed: int = 0
-    unknown: int = 0
-
-
-class Load:
-    """`clients` threads. Together they do `rate_per_s` operations while there is no fault."""
-
-    def __init__(
-        self, nodes: Sequence[LocalNode], *, clients: int, rate_per_s: float, seed: str
-    ) -> None:
-        self._nodes = nodes
-        self._pause_s = clients / rate_per_s
-        self._seed = seed
-        self._lock = threading.Lock()
-        self._ends = threading.Event()
-        self._revisions: dict[str, int] = {}
-        self._threads = [threading.Thread(target=self._run, args=(n,)) for n in range(clients)]
+    def __init__(self, cluster, *, clients, rate_per_s, seed):
+        super().__init__()
         self.history = HistoryRecorder()
-        self.outcomes = Outcomes()
-        self.answered_at: list[float] = []
-        self.bugs: list[str] = []
+        self.ledger = Ledger()
+        self._cluster = cluster
+        self._lock = threading.Lock()
+        self._revisions = {}
+        for name in (f"c{number}" for number in range(clients)):
+            send = self._client(name, random.Random(f"{seed}/{name}"), rate_per_s / clients)
+            options = {"interval_s": 0, "tokens": itertools.count(), "errors": (MusterError,)}
+            self.enter_context(Visitor(send, name, self.ledger, **options))
 
-    def __enter__(self) -> Load:
-        for thread in self._threads:
-            thread.start()
-        return self
+    def _client(self, name, rng, rate_per_s):
+        connections = [self.enter_context(x.client(CALL_TIMEOUT_S)) for x in self._cluster]
+        current = None
 
-    def __exit__(self, *_: object) -> None:
-        self._ends.set()
-        for thread in self._threads:
-            thread.join()
+        def send(number):
+            nonlocal current
+            time.sleep(rng.expovariate(rate_per_s))  # requests come at random moments
+            client = current if current and rng.random() < STAY else rng.choice(connections)
+            current = None  # after an error, it chooses again
+            self._ask(name, client, self._random_request(rng, f"{name}.{number}"))
+            current = client
 
-    def ask_once(self, node: LocalNode, key: str) -> bool:
-        """Write and read at this node, as part of the history. Returns whether both succeeded."""
-        with Client(str(node.socket), timeout_s=CALL_S) as client:
-            requests = HistoryRequest("put", key, f"last {node.name}"), HistoryRequest("get", key)
-            return all(self._ask("the last", client, request) for request in requests)
+        return send
 
-    def _run(self, number: int) -> None:
-        rng = random.Random(f"{self._seed}/client {number}")
-        node = rng.choice(self._nodes)
-        with contextlib.ExitStack() as stack:
-            clients = {
-                each.name: stack.enter_context(Client(str(each.socket), timeout_s=CALL_S))
-                for each in self._nodes
-            }
-            for count in range(10**9):
-                if self._ends.wait(rng.expovariate(1.0 / self._pause_s)):
-                    return
-                if rng.random() > STAY:
-                    node = rng.choice(self._nodes)
-                request = self._random_request(rng, f"{number}.{count}")
-                if not self._ask(f"c{number}", clients[node.name], request):
-                    node = rng.choice(self._nodes)
+    def is_served_by(self, host):
+        """Whether a write and a read at this host succeed. They are part of the history."""
+        with contextlib.suppress(MusterError), host.client(CALL_TIMEOUT_S) as client:
+            self._ask("the last", client, HistoryRequest("put", f"proof {host.name}", "last"))
+            self._ask("the last", client, HistoryRequest("get", f"proof {host.name}"))
+            return True
+        return False
 
-    def _random_request(self, rng: random.Random, value: str) -> HistoryRequest:
+    def _random_request(self, rng, value):
         key = f"key {rng.randrange(KEYS)}"
         (action,) = rng.choices(list(WEIGHTS), list(WEIGHTS.values()))
         if action == "cas":
             return HistoryRequest("put", key, value, self._revisions.get(key, 0))
         return HistoryRequest(action, key, value if action == "put" else None)
 
-    def _ask(self, name: str, client: Client, request: HistoryRequest) -> bool:
-        """Do one operation, and record its call and its end. Returns whether it was answered."""
+    def _ask(self, name, client, request):
+        """Do one operation, and record its call and its end. Errors: MusterError."""
         with self._lock:
             number = self.history.invoke(name, request, time.monotonic())
         try:
             reply = _call(client, request)
-        except Unknown:
-            return self._ended(number, "unknown")
         except BadRequest as error:
-            self.bugs.append(f"{request.action} {request.key}: {error}")
-            return self._ended(number, "unknown")
-        except MusterError:
-            return self._ended(number, "failed")
+            raise AssertionError(f"{request} is called a bad request") from error
+        except MusterError as error:
+            record = self.history.unknown if isinstance(error, Unknown) else self.history.fail
+            with self._lock:
+                record(number, time.monotonic())
+            raise
         with self._lock:
-            now = time.monotonic()
-            self.history.ok(number, reply, now)
-            self.outcomes.ok += 1
-            self.answered_at.append(now)
+            self.history.ok(number, reply, time.monotonic())
             if reply.entry is not None:
                 self._revisions[request.key] = reply.entry
-        return True
-
-    def _ended(self, number: int, how: str) -> bool:
-        with self._lock:
-            if how == "failed":
-                self.outcomes.failed += 1
-                self.history.fail(number, time.monotonic())
-            else:
-                self.outcomes.unknown += 1
-                self.history.unknown(number, time.monotonic())
-        return False
 
 
 def _call(client: Client, request: HistoryRequest) -> HistoryReply:
