@@ -1,4 +1,4 @@
-"""The clients of the acceptance test `remote`. Each prints a ledger, with one JSON list a line."""
+"""The clients of the acceptance test `remote`. Each prints what it sees, as lines of JSON."""
 
 from __future__ import annotations
 
@@ -15,12 +15,13 @@ CALLERS = 10
 CALL_TIMEOUT_S = 60.0
 
 
-def record(*fields: object) -> None:
-    sys.stdout.write(json.dumps(fields) + "\n")
+def record(client: muster.Client | muster.AsyncClient, **fields: object) -> None:
+    row = {"at": time.monotonic(), "server": client.server.name, **fields}
+    sys.stdout.write(json.dumps(row) + "\n")
     sys.stdout.flush()
 
 
-async def call(prefix: str, calls: str) -> None:
+async def call(calls: str) -> None:
     """The agent counts the calls of each caller. So a caller's nth call has to return n."""
     numbers = range(1, int(calls) // CALLERS + 1)
 
@@ -28,28 +29,26 @@ async def call(prefix: str, calls: str) -> None:
         with muster.Client() as client:
             agent = client.agent("shop-ledger", timeout_s=CALL_TIMEOUT_S)
             for number in numbers:
-                counted = agent.call("count", caller=prefix)
-                record(number, counted, time.monotonic(), client.server.name)
+                record(client, number=number, counted=agent.call("count", caller="thread"))
 
     async def task(cluster: muster.AsyncClient, caller: str) -> None:
         agent = cluster.agent("shop-ledger", timeout_s=CALL_TIMEOUT_S)
         for number in numbers:
-            counted = await agent.call("count", caller=caller)
-            record(number, counted, time.monotonic(), cluster.server.name)
+            record(cluster, number=number, counted=await agent.call("count", caller=caller))
 
     async with muster.connect() as cluster:
-        tasks = [task(cluster, f"{prefix}{each}") for each in range(1, CALLERS)]
+        tasks = [task(cluster, f"task {each}") for each in range(1, CALLERS)]
         await asyncio.gather(asyncio.to_thread(blocking), *tasks)
 
 
 async def hold() -> None:
     """Hold the lock until the input ends."""
     async with muster.connect() as cluster, cluster.lock("shop-lock") as lock:
-        record("begins", time.monotonic(), lock.token, cluster.server.name)
+        record(cluster, token=lock.token)
         try:
             await asyncio.to_thread(sys.stdin.read)
         finally:
-            record("ends", time.monotonic(), lock.token, cluster.server.name)
+            record(cluster, token=lock.token)
 
 
 if __name__ == "__main__":
