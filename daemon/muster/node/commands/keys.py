@@ -44,6 +44,10 @@ EARLY: Final = "first finish the previous step (see muster keys status), or use 
 GOSSIP_WAIT_S: Final = 5.0
 """The daemon hears of another member's reload by gossip, so a difference must last so long."""
 
+RESEAL_WAIT_S: Final = 60.0
+"""After a change of the secret, the leader encrypts the secret files again. It checks them every
+5 s, and an election may come first."""
+
 POLL_INTERVAL_S: Final = 0.2
 
 OTHER: Final = "other"
@@ -196,9 +200,11 @@ def _named(args: argparse.Namespace, ring: Keyring) -> str:
     return ring.ids[1]
 
 
-def _settled(context: Context, is_ready: Callable[[KeyStatusResult], bool]) -> KeyStatusResult:
-    """The members' secrets, as soon as they are ready, or after `GOSSIP_WAIT_S`."""
-    deadline = time.monotonic() + GOSSIP_WAIT_S
+def _settled(
+    context: Context, is_ready: Callable[[KeyStatusResult], bool], wait_s: float
+) -> KeyStatusResult:
+    """The members' secrets, as soon as they are ready, or after `wait_s`."""
+    deadline = time.monotonic() + wait_s
     while not is_ready(members := context.client.admin.keys()) and time.monotonic() < deadline:
         time.sleep(POLL_INTERVAL_S)  # the daemon has no request that waits for such a change
     return members
@@ -206,7 +212,13 @@ def _settled(context: Context, is_ready: Callable[[KeyStatusResult], bool]) -> K
 
 def _check_not_early(verb: str, key: str, local_ids: tuple[str, ...], context: Context) -> None:
     """Errors: Conflict if the change would do harm."""
-    members = _settled(context, lambda members: not why_early(verb, key, local_ids, members))
+
+    def are_members_ready(members: KeyStatusResult) -> bool:
+        return not why_early(verb, key, local_ids, msgspec.structs.replace(members, files=[]))
+
+    members = _settled(context, are_members_ready, GOSSIP_WAIT_S)
+    if verb == "remove" and key in members.files and are_members_ready(members):
+        members = _settled(context, lambda members: key not in members.files, RESEAL_WAIT_S)
     if reason := why_early(verb, key, local_ids, members):
         from muster.client.errors import Conflict
 
@@ -230,7 +242,7 @@ def why_early(verb: str, key: str, local_ids: tuple[str, ...], members: KeyStatu
         if verb == "remove" and local_ids[0] not in ids:
             return f"{ring.name} ({ring.state}) does not accept {local_ids[0]}"
     if verb == "remove" and key in members.files:
-        return f"secret files of programs are still sealed with {key}, for some seconds"
+        return f"secret files of programs are still sealed with {key}"
     return ""
 
 
@@ -242,7 +254,7 @@ def _show(file: str, ring: Keyring, context: Context) -> None:
 def _status(args: argparse.Namespace, context: Context) -> int:
     """Show the members' secrets. Returns 1 if a step is not complete everywhere: the members
     differ, or this node does not use its current file."""
-    result = _settled(context, lambda members: members.alike)
+    result = _settled(context, lambda members: members.alike, GOSSIP_WAIT_S)
     context.show(result, _status_view)
     behind = _behind_its_file(args, context, result)
     if behind:

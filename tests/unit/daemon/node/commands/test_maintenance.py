@@ -287,6 +287,19 @@ def test_the_news_of_a_reload_may_come_late(daemon, two_secrets, verb):
     assert at(daemon, "keys", *verb, "--config", str(config)).code == 0
 
 
+@pytest.mark.parametrize(("wait_s", "code"), [(60.0, 0), (0.0, 8)])
+def test_a_removal_waits_until_no_file_is_sealed_with_the_secret(
+    daemon, two_secrets, monkeypatch, wait_s, code
+):
+    monkeypatch.setattr("muster.node.commands.keys.GOSSIP_WAIT_S", 0.0)
+    monkeypatch.setattr("muster.node.commands.keys.RESEAL_WAIT_S", wait_s)
+    _, config, held = two_secrets
+    done = members_hold(held, held)
+    sealed = replace(done, files=[held[1]])
+    daemon.answers("keys", sealed, sealed, done)
+    assert at(daemon, "keys", "remove", "other", "--config", str(config)).code == code
+
+
 def test_a_step_that_is_early_changes_nothing_unless_forced(daemon, two_secrets, monkeypatch):
     monkeypatch.setattr("muster.node.commands.keys.GOSSIP_WAIT_S", 0.0)
     secret, config, held = two_secrets
