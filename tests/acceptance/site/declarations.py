@@ -1,27 +1,27 @@
 """The programs of the site, as the files that its operator applies."""
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import random
 import shutil
 from pathlib import Path
-from typing import Final
 
 from acceptance.site.records import STACKS
-from systemd.debian_images import POSTGRES, REGISTRY, Image
+from hostkit.booted import SHARED
+from hostkit.images import BASE, HOSTS_PYTHON, POSTGRES
 
-PROGRAMS: Final = Path(__file__).with_name("programs")
-BASE: Final = Image(f"{REGISTRY}/base:1")
-"""It borrows Python from its host."""
+PROGRAMS = Path(__file__).with_name("programs")
+OPS = f"{SHARED}/ops"
+"""The operator's files."""
 
-SICK: Final = "sick"
+SICK = "sick"
 """The release that never gets healthy."""
-PASSWORD: Final = "correct horse"
-WEIGHTS_BYTES: Final = 20 * 2**20
-PYTHON: Final = "/usr/lib/muster/bin/python3"
-MOUNTS: Final = ["/usr:/usr:ro", "/lib:/lib:ro", "/lib64:/lib64:ro", "/ledger:/ledger"]
+HEALTHY_WITHIN_S = 25
+"""That release is rolled back after this time."""
+PASSWORD = "correct horse"
+WEIGHTS_BYTES = 20 * 2**20
+PYTHON = "/usr/lib/muster/bin/python3"
+MOUNTS = [*HOSTS_PYTHON, f"{SHARED}/ledger:/ledger"]
 
 
 def _web(name: str, *, python: str = "/usr/bin/python3", mounts: tuple[str, ...] = ()) -> str:
@@ -36,8 +36,8 @@ route = "{name}.test:8000"
 """
 
 
-ROLLBACK: Final = 'on-failure = "rollback"\nTRIAL'
-TOML: Final = {
+ROLLBACK = 'on-failure = "rollback"\nTRIAL'
+TOML = {
     "shop": f"""\
 network = "private"
 data = "/srv/shop"
@@ -74,26 +74,26 @@ artifact = {{ model = "artifact" }}
 {ROLLBACK}""",
     "mails": 'command = "mails.py"',
     "sender": f"""\
-command = ["{PYTHON}", "/ops/sender/sender.py"]
+command = ["{PYTHON}", "{OPS}/sender/sender.py"]
 replicas = 2
 may = "use:mails"
 """,
     "pool": 'pool = "project"',
-    "report": """\
+    "report": f"""\
 cron = "* * * * *"
-command = ["sh", "-c", "date +%s.%N >>/ledger/report"]
+command = ["sh", "-c", "date +%s.%N >>{SHARED}/ledger/report"]
 """,
 }
 """The table of each program."""
 
-PROJECT: Final = "orders"
+PROJECT = "orders"
 """A Compose project whose image is in no registry. Its data are in the PostgreSQL cluster."""
-COMPOSE: Final = f"""\
+COMPOSE = f"""\
 services:
   app:
     image: localhost/orders:RELEASE_NAME
     restart: always
-    volumes: {MOUNTS[:3]}
+    volumes: {[*HOSTS_PYTHON]}
     healthcheck: {{ test: [CMD, wget, -qO-, "http://127.0.0.1:8000/health"], interval: 5s }}
     x-muster:
       push: true
@@ -103,15 +103,15 @@ x-muster:
   on-failure: rollback
   TRIAL
 """
-CONTAINERFILE: Final = f"""\
+CONTAINERFILE = f"""\
 FROM {BASE.name}
 COPY web.py /web.py
 ENV RELEASE=RELEASE_NAME
 CMD ["/usr/bin/python3", "/web.py"]
 """
 
-NAMES: Final = (*TOML, PROJECT)
-SOURCES: Final = {**dict.fromkeys(STACKS, "web"), "pool": "", "report": ""}
+NAMES = (*TOML, PROJECT)
+SOURCES = {**dict.fromkeys(STACKS, "web"), "pool": "", "report": ""}
 """The file in `PROGRAMS`, where it does not have the program's name."""
 
 
@@ -125,18 +125,18 @@ def weights_digest(release: str) -> str:
 
 
 def apply_command(name: str, release: str) -> str:
-    """The shell command that deploys what `write` has written to /ops."""
+    """The shell command that deploys what `write` has written to `OPS`."""
     if name != PROJECT:
-        return f"muster apply /ops/{name}/muster.toml --yes"
+        return f"muster apply {OPS}/{name}/muster.toml --yes"
     # Each release is built once, so that a repeated deployment has the same image.
-    image, archive = f"localhost/{name}:{release}", f"/ops/{name}-{release}.tar"
+    image, archive = f"localhost/{name}:{release}", f"{OPS}/{name}-{release}.tar"
     build = (
-        f"podman build -q --isolation chroot -t {image} /ops/{name}"
+        f"podman build -q --isolation chroot -t {image} {OPS}/{name}"
         f" && podman save {image} >{archive}.new && mv {archive}.new {archive}"
     )
     return (
-        f"flock /ops sh -c 'test -e {archive} || ({build})' && podman load -q -i {archive}"
-        f" && muster apply /ops/{name}/compose.yaml --yes"
+        f"flock {OPS} sh -c 'test -e {archive} || ({build})' && podman load -q -i {archive}"
+        f" && muster apply {OPS}/{name}/compose.yaml --yes"
     )
 
 
@@ -147,10 +147,10 @@ def write(top: Path, name: str, release: str) -> None:
     directory.mkdir()
     if name == PROJECT:
         files = {"compose.yaml": COMPOSE, "Containerfile": CONTAINERFILE}
-        trial = "healthy-within: 25s"
+        trial = f"healthy-within: {HEALTHY_WITHIN_S}s"
     else:
         files = {"muster.toml": f"[{name}]\n{TOML[name]}\n"}
-        trial = 'healthy-within = "25s"'
+        trial = f'healthy-within = "{HEALTHY_WITHIN_S}s"'
     for file, template in files.items():
         text = template.replace("TRIAL", trial if release == SICK else "")
         (directory / file).write_text(text.replace("RELEASE_NAME", release))

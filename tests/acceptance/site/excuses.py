@@ -5,31 +5,30 @@ waited for too long. An event excuses only the services that depend on what it h
 for a limited time. The judge learns from the answers where a service runs, and never asks muster.
 """
 
-from __future__ import annotations
-
 import collections
 import itertools
 import math
 from collections.abc import Iterator, Sequence
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
-from acceptance.site.records import AGENTS, SERVICES, Disturbance, Records, clock
+from acceptance.site.records import AGENTS, SERVICES, Disturbance, Records
+from hostkit.ledger import clock
 
-BRIEF_S: Final = 10.0
+BRIEF_S = 10.0
 """Open connections break. A visitor may need its whole timeout to notice that."""
-TAKEOVER_S: Final = 25.0
+TAKEOVER_S = 25.0
 """A host counts as dead after 10 s, and another one is ready."""
-START_S: Final = 60.0
+START_S = 60.0
 """Programs have to start as well, or a standby has to be promoted. All hosts share two cores."""
-THROUGHOUT: Final = math.inf
+THROUGHOUT = math.inf
 """The outage lasts as long as its cause, and then for up to `START_S`."""
-DELAY_S_MAX: Final = 90.0
+DELAY_S_MAX = 90.0
 """A move or a failover may wait for the other part of its event, but no fault lasts longer."""
-REFUSAL_S: Final = 1.0
+REFUSAL_S = 1.0
 """A request that fails sooner was refused, or its connection broke. It has not waited."""
-REFUSALS_MAX: Final = 2
+REFUSALS_MAX = 2
 """A move of the address may break so many requests of one visitor."""
-RECENT_S: Final = 5.0
+RECENT_S = 5.0
 """The records of this time before an event show where everything ran."""
 
 
@@ -54,7 +53,7 @@ class Excuse(NamedTuple):
     """Requests must then wait for their stack, and not be refused."""
 
 
-_MOVE: Final = Excuse(
+_MOVE = Excuse(
     volume=START_S,
     single=START_S,
     primary=TAKEOVER_S,
@@ -63,7 +62,7 @@ _MOVE: Final = Excuse(
     address=BRIEF_S,
     is_planned=True,
 )
-_DEATH: Final = _MOVE._replace(
+_DEATH = _MOVE._replace(
     replica=TAKEOVER_S,
     primary=START_S,
     standby=TAKEOVER_S,
@@ -71,11 +70,9 @@ _DEATH: Final = _MOVE._replace(
     address=TAKEOVER_S,
     is_planned=False,
 )
-_NO_WRITES: Final = Excuse(
-    volume=THROUGHOUT, primary=THROUGHOUT, standby=TAKEOVER_S, agents=START_S
-)
+_NO_WRITES = Excuse(volume=THROUGHOUT, primary=THROUGHOUT, standby=TAKEOVER_S, agents=START_S)
 
-EXCUSES: Final = {
+EXCUSES = {
     "repeat": Excuse(),
     "backup": Excuse(),
     "rotate": Excuse(),
@@ -95,9 +92,9 @@ EXCUSES: Final = {
     "firewalls": Excuse(BRIEF_S, BRIEF_S, BRIEF_S, agents=BRIEF_S),
     "pause": Excuse(primary=THROUGHOUT, agents=THROUGHOUT),
 }
-AWAY: Final = ("reboot", "replace", "power", "partition")
+AWAY = ("reboot", "replace", "power", "partition")
 """With two of these, one host of three is left, which has to stop its programs."""
-HARMLESS: Final = ("repeat", "backup", "rotate", "daemons", "stalls", "firewalls", "pause")
+HARMLESS = ("repeat", "backup", "rotate", "daemons", "stalls", "firewalls", "pause")
 """These would stop no process on a plain server, even if its requests fail."""
 
 
@@ -134,7 +131,7 @@ def _needless_stops(records: Records) -> Iterator[str]:
             began, ended = _span(event)
             for run in records.runs:
                 if began < run.ended < ended:
-                    yield f"{run.program} was stopped at {clock(run.ended)}"
+                    yield f"{run.service} was stopped at {clock(run.ended)}"
 
 
 def _span(event: Sequence[Disturbance]) -> tuple[float, float]:
@@ -144,8 +141,7 @@ def _span(event: Sequence[Disturbance]) -> tuple[float, float]:
 def _outages(records: Records) -> Iterator[Outage]:
     """Those after each service's first answer."""
     for name in SERVICES:
-        requests = (each for each in records.requests if each.service == name)
-        served = itertools.dropwhile(lambda x: x.error, requests)
+        served = itertools.dropwhile(lambda x: x.error, records.requests.of(name))
         for has_failed, series in itertools.groupby(served, lambda x: bool(x.error)):
             if has_failed:
                 first, *others = series
@@ -175,7 +171,7 @@ def _longest_s(outage: Outage, part: Disturbance, since: float, records: Records
     excuse, service = EXCUSES[part.name], outage.service
     if part.program not in ("", service):
         return 0.0
-    answers = (x for x in records.requests if x.service == service and x.answer)
+    answers = records.requests.of(service).acknowledged()
     hosts = {x.answer["node"] for x in answers if since < x.ended < outage.noticed}
     hit = [x for x in records.statuses if x.host in part.hosts and since < x.at < outage.noticed]
     lengths = [excuse.address if any(x.has_address for x in hit) else 0.0]

@@ -1,55 +1,47 @@
 """The judges of `site`. They read only the records, and share no code with muster."""
 
-from __future__ import annotations
-
 import bisect
 import collections
 import hashlib
 import itertools
-from collections.abc import Callable, Iterator
-from typing import Final
+from collections.abc import Iterator
 
 from acceptance.site import old_carts
 from acceptance.site.declarations import PASSWORD, weights_digest
 from acceptance.site.excuses import unexcused_outages
-from acceptance.site.records import SERVICES, Records, Request, clock
+from acceptance.site.records import SERVICES, Records
+from hostkit.ledger import Request, clock, overlapping, repeated
 
-SINGLE: Final = ("shop", "wiki")
+SINGLE = ("shop", "wiki")
 """These have one instance."""
 
-DOWN_S: Final = 30.0
-NOTICE_S: Final = 3.0
+DOWN_S = 30.0
+NOTICE_S = 3.0
 """A service may be back for so long before its client gets an answer."""
-POOL_NOTICE_S: Final = 20.0
+POOL_NOTICE_S = 20.0
 """A pool that is back first starts the blob servers, and runs the calls that its visitor has given
 up. That takes up to 15 s if all hosts share two busy cores."""
-RETURN_S: Final = 10.0
+RETURN_S = 10.0
 """A host that was off or without a quorum has so long to hear of an outage. Meanwhile, databases
 renew their reports, and agents reconnect."""
-POOL_ARGUMENT_BYTES: Final = 1_000_000
+POOL_ARGUMENT_BYTES = 1_000_000
 
 
 def lost(records: Records) -> Iterator[str]:
     """Nothing that was acknowledged is missing, unless muster has announced its loss."""
-    kept = {name: set(tokens) for name, tokens in records.kept.items()}
-    for each in records.requests:
-        is_due = each.answer and each.ended < records.kept_at and each.service in kept
-        if is_due and each.token not in kept[each.service]:
-            announced = (x for x in records.losses if x.program == each.service)
-            if not any(loss.overlaps(each.began, each.ended) for loss in announced):
-                yield f"{each.service} has lost {each.token}, acknowledged at {clock(each.ended)}"
+    for name, tokens in records.kept.items():
+        for each in records.requests.of(name).lost(tokens, records.losses):
+            if each.ended < records.kept_at:
+                yield f"{name} has lost {each.token}, acknowledged at {clock(each.ended)}"
 
 
 def twice(records: Records) -> Iterator[str]:
     """No instance, write, attempt of a job or scheduled run exists twice."""
-    for name in SINGLE:
-        runs = sorted(each for each in records.runs if each.program == name)
-        for one, other in itertools.pairwise(runs):
-            if other.began < one.ended:
-                yield f"{name} ran twice from {clock(other.began)} to {clock(one.ended)}"
+    for name, began, ended in overlapping(x for x in records.runs if x.service in SINGLE):
+        yield f"{name} ran twice from {clock(began)} to {clock(ended)}"
     for name, tokens in records.kept.items():
-        yield from (f"{name} has {token} twice" for token in _repeated(tokens))
-    for token, tries in _repeated(records.attempts):
+        yield from (f"{name} has {token} twice" for token in repeated(tokens))
+    for token, tries in repeated(records.attempts):
         yield f"attempt {tries} of the job {token} ran twice"
     starts = collections.Counter(int(each // 60) for each in records.cron_starts)
     for minute, count in starts.items():
@@ -58,15 +50,9 @@ def twice(records: Records) -> Iterator[str]:
             yield f"the cron job started {count} times in the minute of {clock(minute * 60)}"
 
 
-def _repeated(items: list) -> list:
-    return [item for item, count in collections.Counter(items).items() if count > 1]
-
-
 def wrong(records: Records) -> Iterator[str]:
     """Each answer comes from the program that was asked, in a release that it may have then."""
-    for each in records.requests:
-        if not each.answer:
-            continue
+    for each in records.requests.acknowledged():
         what = f"the answer of {each.service} at {clock(each.ended)}"
         allowed = {
             release.name
@@ -101,15 +87,15 @@ def status(records: Records) -> Iterator[str]:
     """No host says HEALTHY while a service has been down for 30 s, unless the operator wants it."""
     healthy = sorted(_informed_and_healthy(records))
     for name in SERVICES:
-        requests = [each for each in records.requests if each.service == name]
-        excused = [each.ended for each in records.stops if each.program == name]
+        requests = records.requests.of(name)
+        excused = [each.ended for each in records.stops if each.service == name]
         signs = sorted([each.ended for each in requests if each.answer] + excused)
         signs += [each.ended for each in requests[-1:]]  # it may still be down
         notice_s = POOL_NOTICE_S if name == "pool" else NOTICE_S
         for since, until in itertools.pairwise(signs):
             first = bisect.bisect(healthy, (since + DOWN_S,))
             for at, host in healthy[first : bisect.bisect(healthy, (until - notice_s,))]:
-                if not any(x.program == name and x.overlaps(at, at) for x in records.stops):
+                if not any(x.service == name and x.overlaps(at, at) for x in records.stops):
                     period = f"from {clock(since)} to {clock(until)}"
                     yield f"{host} said HEALTHY at {clock(at)}, but {name} was down {period}"
                     break
@@ -124,7 +110,7 @@ def _informed_and_healthy(records: Records) -> Iterator[tuple[float, str]]:
             yield at, host
 
 
-JUDGES: Final[dict[str, Callable[[Records], Iterator[str]]]] = {
+JUDGES = {
     "lost": lost,
     "twice": twice,
     "wrong": wrong,

@@ -1,15 +1,12 @@
 """The agents that fill the store. Their entries follow from their keys, which count in hex."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from pathlib import Path
-from typing import Final
 
-ENTRIES: Final = 8
-ENTRY_BYTES: Final = 2048
-PER_MIB: Final = 2**20 // (ENTRIES * ENTRY_BYTES)
+ENTRIES = 8
+ENTRY_BYTES = 2048
+PER_MIB = 2**20 // (ENTRIES * ENTRY_BYTES)
 
 
 def _keys(count: int) -> list[str]:

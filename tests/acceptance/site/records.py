@@ -1,43 +1,16 @@
 """The records of the clients, the operator and the programs. All times are wall-clock times."""
 
-from __future__ import annotations
-
 import math
-import time
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
-STACKS: Final = ("shop", "wiki", "orders", "front")
-AGENTS: Final = ("cart", "mails", "model", "pool")
+from hostkit.ledger import Ledger, Period
+
+STACKS = ("shop", "wiki", "orders", "front")
+AGENTS = ("cart", "mails", "model", "pool")
 """Visitors use these through `front`."""
-SERVICES: Final = (*STACKS, *AGENTS)
-
-
-def clock(wall: float) -> str:
-    return time.strftime("%T", time.localtime(wall))
-
-
-class Request(NamedTuple):
-    """It has an `answer` or an `error`. After an error, it may have taken effect or not."""
-
-    service: str
-    token: str
-    began: float
-    ended: float
-    answer: Mapping[str, str] = {}
-    error: str = ""
-
-
-class Period(NamedTuple):
-    """A time in which something holds for a program."""
-
-    program: str
-    began: float
-    ended: float
-
-    def overlaps(self, began: float, ended: float) -> bool:
-        return began <= self.ended and ended >= self.began
+SERVICES = (*STACKS, *AGENTS)
 
 
 class Status(NamedTuple):
@@ -61,6 +34,9 @@ class Disturbance(NamedTuple):
     hosts: Collection[str] = ()
     program: str = ""
 
+    def __str__(self):
+        return " ".join([self.name, *(self.hosts or [self.program])])
+
 
 @dataclass
 class Release:
@@ -74,7 +50,7 @@ class Release:
 
 @dataclass
 class Records:
-    requests: list[Request] = field(default_factory=list)
+    requests: Ledger = field(default_factory=Ledger)
     statuses: list[Status] = field(default_factory=list)
     events: list[Sequence[Disturbance]] = field(default_factory=list)
     """The parts of each event."""

@@ -1,20 +1,23 @@
-"""The seeded order in which the faults meet the operator's actions."""
+"""The operator's actions, the faults, and the seeded order in which they meet."""
 
-from __future__ import annotations
-
+import contextlib
 import random
-from collections.abc import Iterator
-from typing import Final
+from collections.abc import Callable, Iterator
+from typing import NamedTuple
 
-from acceptance.site.actions import Operator
-from acceptance.site.faults import FAULTS
+from acceptance.site.actions import Operator, reload_firewall
+from hostkit import faults
+from hostkit.host import Service
+from hostkit.waiting import until
 
 Event = tuple[str, ...]
 """One action or fault, or two that happen at once. `power:shop` hits the host of that program, and
 `deploy:shop` the program itself. Without such a target, the seed chooses."""
 
+PAIRS_PER_ROUND = 10
+QUORUM_TIMEOUT_S = 60.0
 
-ACTIONS: Final = {
+ACTIONS = {
     "deploy": Operator.deploy,
     "sick": Operator.deploy_sick,
     "repeat": Operator.repeat,
@@ -25,26 +28,57 @@ ACTIONS: Final = {
     "rotate": Operator.rotate,
     "replace": Operator.replace,
 }
-TARGETS: Final = {
+TARGETS = {
     "deploy": ("shop", "wiki", "orders", "front", "cart", "model"),
     "sick": ("shop", "wiki", "orders", "front", "model"),
     "restore": ("shop", "wiki", "orders", "cart", "model"),
 }
 """The actions that concern a program, with their choice."""
-WITH_HOST: Final = ("shop", "wiki", "orders", "mails", "ingress", "ingress-address")
+WITH_HOST = ("shop", "wiki", "orders", "mails", "ingress", "ingress-address")
 """The targets of all others."""
 
-PAIRS_PER_ROUND: Final = 10
+
+class Hit(NamedTuple):
+    """How the site suffers a fault."""
+
+    fault: Callable[..., contextlib.AbstractContextManager[None]]
+    is_everywhere: bool = False
+    """It hits all hosts, and not only one."""
+    causes_failover: bool = False
+    """If it comes alone, it lasts until all services answer without its host."""
+    seconds: tuple[float, float] = (20.0, 60.0)
+    """Otherwise, the seed chooses its length from this range. The short form takes the least."""
+
+
+@contextlib.contextmanager
+def _paused(first, *others):
+    """The operator pauses failover, and reboots the switch. The fault ends with a quorum."""
+    first.run("muster failover pause --for 30m")
+    with faults.PARTITION(first, *others):
+        yield
+    until(lambda: first.succeeds("muster failover resume"), "there is no quorum", QUORUM_TIMEOUT_S)
+
+
+_RELOAD = faults.Fault("firewall-reload", reload_firewall, lambda _: None)
+FAULTS = {
+    "power": Hit(faults.POWER_CUT, causes_failover=True),
+    "partition": Hit(faults.PARTITION, causes_failover=True),
+    "disk": Hit(faults.FULL_DISK),
+    "daemon": Hit(faults.dead(Service.DAEMON)),
+    "daemons": Hit(faults.dead(Service.DAEMON), is_everywhere=True),
+    "stall": Hit(faults.STALLED_DISK),
+    "stalls": Hit(faults.STALLED_DISK, is_everywhere=True),
+    "firewalls": Hit(_RELOAD, is_everywhere=True, seconds=(10.0, 15.0)),
+    "pause": Hit(_paused, is_everywhere=True),
+}
 
 
 def _partners(name: str) -> list[str]:
     """The faults that can meet this action or fault. The two never hit the same host."""
     if name in FAULTS and FAULTS[name].is_everywhere:
         return []
-    if name == "rotate":  # it would start the daemons again
-        return [each for each in FAULTS if each != "daemons"]
     hits_a_host = name in (*FAULTS, "reboot", "replace")
-    return [each for each, fault in FAULTS.items() if not (hits_a_host and fault.is_everywhere)]
+    return [each for each, hit in FAULTS.items() if not (hits_a_host and hit.is_everywhere)]
 
 
 def events(chance: random.Random) -> Iterator[Event]:

@@ -1,7 +1,5 @@
 """The judges of `make acceptance NAME=site` object to each violation, and to nothing else."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from pathlib import Path
@@ -12,7 +10,8 @@ from acceptance.site import schedule
 from acceptance.site.defects import DEFECTS
 from acceptance.site.excuses import EXCUSES, unexcused_outages
 from acceptance.site.judges import JUDGES
-from acceptance.site.records import Disturbance, Period, Records, Release, Request, Status
+from acceptance.site.records import Disturbance, Records, Release, Status
+from hostkit.ledger import Ledger, Period, Request
 
 ROOT = Path(__file__).parents[3]
 NOON = 1_800_014_400.0
@@ -22,8 +21,9 @@ def answered(at, token="a", **answer):
     return Request("wiki", token, at - 0.5, at, {"program": "wiki", "release": "1", **answer})
 
 
-def objections(**fields):
-    records = Records(**{"releases": [Release("wiki", "1", 0.0)], "kept_at": 1e3, **fields})
+def objections(requests=(), **fields):
+    defaults = {"releases": [Release("wiki", "1", 0.0)], "kept_at": 1e3}
+    records = Records(Ledger(requests), **defaults | fields)
     return [name for name, judge in JUDGES.items() for _ in judge(records)]
 
 
@@ -102,7 +102,7 @@ def test_only_a_host_that_has_just_returned_may_not_know(host, at, count):
 )
 def test_only_the_pool_gets_time_for_its_backlog(service, at, count):
     requests = [Request(service, "a", end - 1, end, {"node": "n2"}) for end in (10, 100)]
-    records = Records(requests=requests, statuses=[Status("n2", at, "HEALTHY")])
+    records = Records(Ledger(requests), statuses=[Status("n2", at, "HEALTHY")])
     assert len(list(JUDGES["status"](records))) == count
 
 
@@ -150,7 +150,7 @@ def test_an_event_excuses_only_what_it_has_hit(service, parts, began, ended, is_
         event.append(Disturbance(name, 100, 200, hosts.split(), program))
     failed = [Request(service, "b", at, at + 1, error="refused") for at in range(began, ended)]
     records = Records(
-        requests=[Request(service, "a", 96, 97, {"node": "n2"}), *failed],
+        Ledger([Request(service, "a", 96, 97, {"node": "n2"}), *failed]),
         statuses=[Status("n4", 97, "HEALTHY", has_address=True, has_primary=True)],
         events=[event],
     )

@@ -7,7 +7,7 @@ import muster
 
 
 def send(job):
-    with open("/ledger/mails", "a") as ledger:
+    with open("/shared/ledger/mails", "a") as ledger:
         ledger.write(f"{job.data} {job.tries}\n")
 
 
