@@ -134,15 +134,23 @@ def test_a_job_waits_for_a_worker_that_restarts(site):
     assert site.muster(*job)[0].code == 0
 
 
-@pytest.mark.parametrize("options", [(), ("--once",)])
-@pytest.mark.parametrize("refused_s", [1.0, 5.0])
-def test_a_refusal_from_before_the_command_is_not_its_verdict(site, options, refused_s):
+def test_a_start_takes_no_refusal_from_before_the_command(site, tmp_path):
+    file = tmp_path / "site.toml"
+    file.write_text('[web]\ncommand = ["serve"]\n')
     site.cluster.refusals["web"] = "its front does not serve"
-    command = ("exit", "0", "1") if options else ("serve",)
-    site.muster("run", "--name", "web", "-d", *options, "--", *command)
-    site.programs.run(refused_s)
+    assert site.muster("apply", "--yes", str(file))[0].code == 1
     site.cluster.refusals.clear()
-    outcome, _ = site.muster("start", "web")
+    outcome, _ = site.muster("apply", "--yes", str(file))
+    assert outcome.code == 0, outcome.stderr
+
+
+def test_a_drain_takes_no_refusal_from_before_the_command(site):
+    site.muster("run", "--name", "web", "--prefer", "h0", "--", "serve")
+    site.programs.run(15.0)  # the hosts forget their replies
+    site.cluster.refusals["web"] = "its front does not serve"
+    assert site.muster("drain", "h0")[0].code == 1
+    site.cluster.refusals.clear()
+    outcome, _ = site.muster("drain", "h0")
     assert outcome.code == 0, outcome.stderr
 
 
