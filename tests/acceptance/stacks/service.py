@@ -1,4 +1,4 @@
-"""The application of each stack in `stacks`. It finishes its requests on SIGTERM.
+"""The application of each stack. It finishes its requests on SIGTERM.
 
 Before it answers a POST, it appends a line to a ledger that outlives its host. With $CALLS, each
 answer includes that of another stack. The release `sick` serves, but fails its health check.
@@ -40,7 +40,7 @@ def call(address: str) -> object:
 class Handler(BaseHTTPRequestHandler):
     def do_POST(self) -> None:
         digest = hashlib.sha256(self.rfile.read(int(self.headers["Content-Length"]))).hexdigest()
-        with open(f"/ledger/{os.environ['SITE']}", "a") as ledger:
+        with open(f"/shared/ledger/{os.environ['SITE']}", "a") as ledger:
             ledger.write(f"{self.path} {digest}\n")
         self.do_GET()
 

@@ -1,0 +1,1 @@
+"""The application and the judge of `test_stacks.py`."""
