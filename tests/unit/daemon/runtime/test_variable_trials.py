@@ -262,7 +262,7 @@ def test_long_prompts_fit_the_state_and_leave_the_ids_short(strategy, bytes_max)
 
 @pytest.mark.slow
 def test_a_bandit_goes_on_with_exactly_its_results_after_its_host_was_killed():
-    """`test_bandit` has 20 seeds without a runtime, and `acceptance.bandit` has real nodes."""
+    """`test_bandit` has 20 seeds without a runtime, and an acceptance test has real nodes."""
     rng, chosen = random.Random(0), []
 
     async def scenario():
