@@ -115,11 +115,11 @@ FAULTS = {
     "power-cut": cut_power,
     "renumbered-gpus": renumber,
 }
-SHORT = {("command", "grown-service"), ("command", "killed-worker"), ("agent", "killed-service")}
 CASES = [
-    pytest.param(*case, marks=() if case in SHORT else pytest.mark.soak)
-    for case in itertools.product(("command", "agent"), FAULTS)
+    pytest.param(*case, marks=pytest.mark.soak if number % 2 else ())
+    for number, case in enumerate(itertools.product(("command", "agent"), FAULTS))
 ]
+"""The short form has each fault once."""
 
 
 @pytest.mark.parametrize(("service", "fault"), CASES)
