@@ -1,17 +1,14 @@
 """The judge of `outages`. It reads the records of one event, and imports nothing of muster."""
 
-from __future__ import annotations
-
 import enum
 import itertools
-import time
 from collections.abc import Collection, Iterator, Sequence
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
-from acceptance.site.records import Period, Request
+from hostkit.ledger import Ledger, Period, clock, overlapping, repeated
 
-STACK: Final = "wiki"
-SILENCE_S: Final = 5.0
+STACK = "wiki"
+SILENCE_S = 5.0
 """A program or a visitor that records nothing for so long stands still."""
 
 
@@ -39,42 +36,27 @@ class Evidence(NamedTuple):
     began: float
     ended: float
     runs: Sequence[Run]
-    requests: Sequence[Request]
-    writes: Sequence[Request]
-    """All acknowledged requests, also earlier ones, except those that an earlier event has lost."""
-    ledger: Sequence[str]
+    requests: Ledger
+    """Also the earlier ones, except those that an earlier event has lost."""
+    kept: Sequence[str]
+    """The tokens that the stack has."""
     announced: Collection[Period] = ()
     has_ingress_stopped: bool = False
 
-    @property
-    def failed(self) -> list[Request]:
-        return [each for each in self.requests if each.error]
-
-    @property
-    def lost(self) -> list[Request]:
-        kept = set(self.ledger)
-        return [each for each in self.writes if each.token not in kept]
-
-    @property
-    def stopped(self) -> list[Run]:
-        """The runs that have ended or stood still."""
-        return [run for run in self.runs if self._longest_gap_s(run) > SILENCE_S or run.is_graceful]
-
-    @property
-    def unanswered_s(self) -> float:
-        """The longest time in which the visitor got no answer."""
-        return _gap_s([self.began, *(x.ended for x in self.requests if not x.error), self.ended])
-
-    def _longest_gap_s(self, run: Run) -> float:
-        return _gap_s([*(at for at in run.beats if at > self.began - SILENCE_S), self.ended])
+    def has_stopped(self, run: Run) -> bool:
+        """Whether it has ended or stood still."""
+        times = [*(at for at in run.beats if at > self.began - SILENCE_S), self.ended]
+        return run.is_graceful or any(b - a > SILENCE_S for a, b in itertools.pairwise(times))
 
 
 def objections(evidence: Evidence, aim: Aim) -> Iterator[str]:
     yield from _twice(evidence)
-    yield from _lost(evidence, evidence.announced if aim is Aim.ANNOUNCED else ())
+    excused = evidence.announced if aim is Aim.ANNOUNCED else ()
+    if lost := evidence.requests.lost(evidence.kept, excused):
+        yield f"{len(lost)} writes are lost, {_span([each.ended for each in lost])}"
     if aim is Aim.ANNOUNCED:
         return
-    for run in evidence.stopped:
+    for run in filter(evidence.has_stopped, evidence.runs):
         if aim is not Aim.MOVES or run.program != STACK:
             yield f"{run.program} stopped or stood still on {run.host}: {_span(run.beats)}"
     if aim is Aim.MOVES:
@@ -91,19 +73,12 @@ def _stack_runs(evidence: Evidence) -> list[Run]:
 
 def _twice(evidence: Evidence) -> Iterator[str]:
     runs = _stack_runs(evidence)
-    if not runs or not evidence.writes:
+    if not runs or not evidence.requests.acknowledged():
         yield "the stack or the visitor has left no records"
-    for one, other in itertools.pairwise(runs):
-        if other.beats[0] < one.beats[-1]:
-            yield f"the stack ran twice {_span([other.beats[0], one.beats[-1]])}"
-    if len(set(evidence.ledger)) < len(evidence.ledger):
-        yield "the ledger has a write twice"
-
-
-def _lost(evidence: Evidence, excused: Collection[Period]) -> Iterator[str]:
-    lost = [x for x in evidence.lost if not any(p.overlaps(x.began, x.ended) for p in excused)]
-    if lost:
-        yield f"{len(lost)} writes are lost, {_span([each.ended for each in lost])}"
+    for _, *times in overlapping(Period(STACK, run.beats[0], run.beats[-1]) for run in runs):
+        yield f"the stack ran twice {_span(times)}"
+    if repeated(evidence.kept):
+        yield "the stack has a write twice"
 
 
 def _not_moved(evidence: Evidence) -> Iterator[str]:
@@ -116,17 +91,11 @@ def _not_moved(evidence: Evidence) -> Iterator[str]:
 
 
 def _noticed(evidence: Evidence) -> Iterator[str]:
-    if failed := evidence.failed:
-        span = _span([each.began for each in failed])
-        yield f"{len(failed)} requests have failed {span}, the first with {failed[0].error}"
-    elif evidence.unanswered_s > SILENCE_S:
-        yield f"the visitor has waited for {evidence.unanswered_s:.1f} s"
-
-
-def _gap_s(times: Sequence[float]) -> float:
-    return max((b - a for a, b in itertools.pairwise(times)), default=0.0)
+    if failed := [each for each in evidence.requests.failed() if each.ended > evidence.began]:
+        yield f"{len(failed)} requests have failed, such as {failed[0]}"
+    elif (gap_s := evidence.requests.gap_s(evidence.began, evidence.ended)) > SILENCE_S:
+        yield f"the visitor has waited for {gap_s:.1f} s"
 
 
 def _span(times: Sequence[float]) -> str:
-    first, last = (time.strftime("%T", time.localtime(at)) for at in (times[0], times[-1]))
-    return f"from {first} to {last}"
+    return f"from {clock(times[0])} to {clock(times[-1])}"

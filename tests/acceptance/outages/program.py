@@ -46,7 +46,7 @@ def main():
     if PROGRAM == "wiki":
         server = ThreadingHTTPServer(("", 8000), Handler)
         threading.Thread(target=server.serve_forever, daemon=True).start()
-    with open(f"/ledger/runs/{PROGRAM}.{NODE}.{time.time_ns()}", "w", buffering=1) as beats:
+    with open(f"/shared/runs/{PROGRAM}.{NODE}.{time.time_ns()}", "w", buffering=1) as beats:
         print(time.time(), file=beats)
         while not signals:
             time.sleep(BEAT_INTERVAL_S)  # the resolution of the record
