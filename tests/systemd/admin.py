@@ -28,7 +28,13 @@ def found_by_hand(cluster: Cluster[BootedHost]) -> None:
         host.configure("control", group="muster")
     cluster.run_everywhere("systemctl enable --now musterd")
     for host in cluster:
-        await_healthy(host, voters=len(cluster))
+        await_quorum(host, voters=len(cluster))
+
+
+def await_quorum(host: BootedHost, *, voters: int) -> None:
+    """A cluster of two is never healthy, because it wants a third voter."""
+    line = re.compile(rf"(HEALTHY|DEGRADED): leader \w+, {voters}/{voters} voters, ")
+    until(lambda: line.match(status_line(host)), f"{host} has no quorum")
 
 
 def await_healthy(host: BootedHost, *, voters: int) -> None:

@@ -1,32 +1,36 @@
-"""Programs that keep numbers, and clients outside the hosts that add numbers and keep a ledger.
+"""Programs that keep numbers, and visitors that add numbers. They work with every release.
 
 The *gateway* is an application on each host. It passes a number on to the store, an agent or a
-queue. It has its own copy of the library, which an upgrade of the package leaves alone. A client
-sends each request to it only once.
+queue. It has its own copy of the library, which an upgrade of the package leaves alone.
 
 The *service* has a floating address, and writes each number to a file. Nobody has that address
-while the service moves. So its client retries, as a proxy would, and counts how often.
+while the service moves, so requests fail then.
 """
 
 from __future__ import annotations
 
-import http.client
+import contextlib
 import itertools
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from functools import partial
 from typing import Final
 
-from systemd.background import Background
-from systemd.containers import Container, Failed
-from systemd.journey import READY_S, expect
-from systemd.worker import ADDRESS
+from hostkit.booted import BootedHost
+from hostkit.ledger import Ledger
+from hostkit.visitor import Visitor, Website
+from hostkit.waiting import until
+from systemd.admin import ADDRESS, await_output
 
 GATEWAY_PORT: Final = 8001
-SERVICE: Final = f"{ADDRESS}:8000"
 VOLUME: Final = "/srv/numbers"
 PASSWORD: Final = "correct-horse"
-REQUEST_INTERVAL_S: Final = 0.1
-CONNECT_TIMEOUT_S: Final = 2.0
+
+SERVICE: Final = Website(ADDRESS, 8000, timeout_s=5.0)
+"""Its timeout is longer than a freeze."""
+
+KINDS: Final = {"service": "service", "tally": "agent", "backlog": "queue"}
+"""For each program, the kind of its requests. Those of the kind `store` need no program."""
 
 SERVER: Final = """
 import http.server, socketserver
@@ -111,6 +115,8 @@ def add(kind, number):
         print(number, file=file)
 
 def read(kind):
+    if kind == "ready":
+        return []
     path = os.environ["MUSTER_SECRETS"] + "/password" if kind == "password" else FILE
     with open(path) as file:
         return set(file.read().split())
@@ -142,28 +148,21 @@ class Tally(muster.Agent):
 QUEUE: Final = "import muster\n\nclass Backlog(muster.Queue):\n    pass\n"
 
 
-def write_programs(host: Container) -> None:
+def write_programs(host: BootedHost) -> None:
     files = {"gateway": GATEWAY, "service": NUMBERS, "tally": AGENT, "backlog": QUEUE}
     for name, text in files.items():
         host.write(f"/opt/{name}.py", text)
 
 
-def start_gateway(host: Container) -> None:
+def start_gateway(host: BootedHost) -> None:
     """Also give the host the files of the programs."""
     write_programs(host)
     host.run("cp -a /usr/lib/muster /opt/venv")
     host.run("systemd-run --unit=gateway /opt/venv/bin/python3 /opt/gateway.py")
-    host.until(lambda: f":{GATEWAY_PORT}" in host.run("ss -ltn"), READY_S, "no gateway")
+    await_output(host, "ss -ltn", f":{GATEWAY_PORT}")
 
 
-def check_gateway(host: Container) -> None:
-    """Errors: Failed, with the gateway's log, if it has ended."""
-    if host.run("systemctl is-active gateway", code=None) != "active\n":
-        log = host.run("journalctl --no-pager --lines=30 --unit=gateway")
-        raise Failed(f"the gateway of {host.name} has ended: {log}")
-
-
-def run_service(host: Container, *, has_volume: bool, has_secret: bool = False) -> None:
+def run_service(host: BootedHost, *, has_volume: bool = True, has_secret: bool = False) -> None:
     """Start it on this host."""
     options = f"--address {ADDRESS}/24 --prefer {host.name}"
     if has_volume:
@@ -172,73 +171,42 @@ def run_service(host: Container, *, has_volume: bool, has_secret: bool = False) 
         host.write("/root/password", PASSWORD, 0o600)
         options += " --secret password=/root/password"
     host.run(f"muster run --name service {options} -- /usr/bin/python3 /opt/service.py")
+    await_service()
 
 
-def gateways(hosts: Sequence[Container]) -> list[str]:
-    return [f"{host.address}:{GATEWAY_PORT}" for host in hosts]
+def await_service() -> None:
+    """Without a health check, the service counts as running before it listens."""
+    with Visitor(lambda _: SERVICE.get("/ready/")) as ledger:
+        ledger.next_answer()
 
 
-def get(server: str, path: str, *, timeout_s: float = 2 * READY_S) -> str:
-    """Errors: OSError, HTTPException."""
-    connection = http.client.HTTPConnection(server, timeout=CONNECT_TIMEOUT_S)
-    try:
-        connection.connect()
-        connection.sock.settimeout(timeout_s)
-        connection.request("GET", path)
-        response = connection.getresponse()
-        body = response.read().decode()
-    finally:
-        connection.close()
-    if response.status != http.client.OK:
-        raise http.client.HTTPException(body)
-    return body
+def _site(kind: str, host: BootedHost) -> Website:
+    return SERVICE if kind == "service" else Website(host.address, GATEWAY_PORT, timeout_s=60.0)
 
 
-class Client(Background):
-    """Adds numbers through its servers in turn, until it is closed."""
+@contextlib.contextmanager
+def visited(kinds: Sequence[str], hosts: Sequence[BootedHost]) -> Iterator[Ledger]:
+    """One visitor of each kind adds 0, 1, 2 and so on, through these hosts' gateways in turn."""
 
-    def __init__(self, kind: str, servers: Sequence[str]) -> None:
-        """`kind`: store, agent, queue or service."""
-        self.kind = kind
-        self.ledger: list[int] = []
-        self.retried: set[int] = set()
-        self._servers = servers
-        self._failures: list[str] = []
-        self._longest_s = 0.0
-        super().__init__()
+    def add(kind: str, number: int) -> str:
+        return _site(kind, hosts[number % len(hosts)]).get(f"/{kind}/{number}").text
 
-    def check_requests(self) -> str:
-        """Errors: Failed if a request has failed."""
-        expect(not self._failures, f"{self.kind}: requests failed: {self._failures[:5]}")
-        expect(self.ledger, f"{self.kind}: no request was answered")
-        counts = f"{len(self.ledger)} requests, {len(self.retried)} retried"
-        return f"{counts}, the longest took {self._longest_s:.1f} s"
+    ledger = Ledger()
+    with contextlib.ExitStack() as stack:
+        for kind in kinds:
+            stack.enter_context(Visitor(partial(add, kind), kind, ledger, tokens=itertools.count()))
+        yield ledger
 
-    def check_data(self) -> None:
-        """Call this when it is closed. Errors: Failed unless each number is there once."""
-        kept = sorted(map(int, get(self._servers[0], f"/{self.kind}/").split()))
-        lost = sorted(set(self.ledger) - set(kept))
-        expect(kept == self.ledger, f"{len(kept)} numbers for {len(self.ledger)}; lost: {lost}")
 
-    def _run(self) -> None:
-        for number, server in enumerate(itertools.cycle(self._servers)):
-            began = time.monotonic()
-            try:
-                self._add(server, number, deadline=began + READY_S)
-                self.ledger.append(number)
-            except (OSError, http.client.HTTPException) as error:
-                self._failures.append(f"{time.strftime('%X')} {server}: {error!r}")
-            self._longest_s = max(self._longest_s, time.monotonic() - began)
-            if self._is_closed.wait(REQUEST_INTERVAL_S):
-                return
+def await_writes(ledger: Ledger, kinds: Sequence[str], count: int) -> None:
+    """Wait for so many more acknowledgements of each kind."""
+    now = time.time()
+    until(
+        lambda: all(len(ledger.since(now).of(kind).acknowledged()) >= count for kind in kinds),
+        "there are too few writes",
+    )
 
-    def _add(self, server: str, number: int, *, deadline: float) -> None:
-        path = f"/{self.kind}/{number}"
-        while server == SERVICE and time.monotonic() < deadline:
-            try:
-                get(server, path, timeout_s=5.0)  # longer than a freeze
-                return
-            except (OSError, http.client.IncompleteRead):
-                self.retried.add(number)
-                time.sleep(REQUEST_INTERVAL_S)
-        get(server, path)
+
+def kept(kind: str, host: BootedHost) -> list[int]:
+    """The numbers that are stored, in their order. Reading empties the queue."""
+    return sorted(map(int, _site(kind, host).get(f"/{kind}/").text.split()))
