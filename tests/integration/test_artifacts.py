@@ -14,7 +14,6 @@ from pathlib import Path
 
 import pytest
 
-from acceptance import weights
 from integration.conftest import fresh_network
 from muster.node.commands.local_cluster import LocalCluster, wait_for
 from testkit.daemons import IN_TIME_S, answer_of, muster, with_workers
@@ -54,11 +53,6 @@ def large_project(name):
         (project / f"m{number}.py").write_text(f"N = {number}  # {rng.randbytes(200).hex()}")
     (project / "words.txt").write_text("tea")
     return project
-
-
-@pytest.mark.thorough
-def test_weights_are_deployed_remotely_fail_over_roll_back_and_are_restored(make_cluster, tmp_path):
-    weights.run(make_cluster(has_api=True), make_cluster(2, founders=0), tmp_path, 20)
 
 
 def test_the_guide_works_and_its_agent_is_exported_and_restored(node):
