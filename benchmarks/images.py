@@ -8,21 +8,18 @@ with the requests, and the headers of TLS and TCP.
 from __future__ import annotations
 
 import argparse
-import functools
 import json
 import statistics
-import sys
 import time
 from collections.abc import Sequence
-from pathlib import Path
 from typing import Final
 
-from acceptance.catalog import require
-from acceptance.project.hosts import TIMEOUT_S, create_cluster, part_of, provision
-from acceptance.site.hosts import Host
-from systemd.containers import join_bridge
-from systemd.report import Report
-from systemd.runner import build_and_run, run_inside
+from acceptance.project.hosts import cluster_and_laptop
+from hostkit import sandbox
+from hostkit.host import Host
+from hostkit.lab import Lab
+from hostkit.systems import FULL
+from hostkit.waiting import until
 
 BASE: Final = """
 mkdir -p /srv/base/bin /srv/project/src && cd /srv && cp /bin/busybox base/bin/
@@ -52,35 +49,31 @@ def release(hosts: Sequence[Host], laptop: Host, command: str) -> tuple[float, f
     """Returns the seconds, and the sent bytes for each byte of the changed layer."""
 
     def sent() -> int:
-        return int(laptop.run("cat /sys/class/net/host0/statistics/tx_bytes"))
+        return int(laptop.run("cat /sys/class/net/eth0/statistics/tx_bytes"))
 
     def has_arrived() -> bool:
         lists = (host.path(f"{STORE}/overlay-images/images.json") for host in hosts)
         return all(each.exists() and image in each.read_text() for each in lists)
 
-    image = laptop.run(BUILD, timeout_s=TIMEOUT_S).split()[-1]
+    image = laptop.run(BUILD).split()[-1]
     layers = json.loads(laptop.path(f"{STORE}/overlay-layers/layers.json").read_text())
     laptop.run("sync -f /srv")
     before = sent()
     began = time.monotonic()
-    laptop.run(command, timeout_s=TIMEOUT_S)
-    laptop.until(has_arrived, TIMEOUT_S, "the image does not reach all hosts")
+    laptop.run(command)
+    until(has_arrived, "the image does not reach all hosts")
     result = time.monotonic() - began, (sent() - before) / layers[-1]["diff-size"]
-    hosts[0].run("muster start orders", timeout_s=TIMEOUT_S)  # it waits for the rollout
+    hosts[0].run("muster start orders")  # it waits for the rollout
     return result
 
 
-def compare(
-    report: Report, machines: Sequence[Host], package: Path, args: argparse.Namespace
-) -> None:
-    *hosts, laptop = machines
-    join_bridge()
-    report.step("boot", lambda: provision(machines, package))
-    report.step("make the cluster", lambda: create_cluster(hosts, laptop))
-    laptop.run(BASE.format(mb=args.mb, kb=args.source_kb), timeout_s=TIMEOUT_S)
+def compare(lab: Lab, args: argparse.Namespace) -> None:
+    hosts, laptop = cluster_and_laptop(lab, FULL.having("openssh-server"))
+    hosts.run_everywhere("systemctl start ssh")
+    laptop.run(BASE.format(mb=args.mb, kb=args.source_kb))
     for host in hosts:
         host.write("/root/.ssh/authorized_keys", laptop.read("/root/.ssh/id_ed25519.pub"))
-    report.step("the first push", lambda: f"{release(hosts, laptop, PUSH)[0]:.1f} s")
+    print(f"the first push: {release(hosts, laptop, PUSH)[0]:.1f} s")
     results: dict[str, list[tuple[float, float]]] = {}
     for _ in range(args.rounds):
         for name, command in commands(hosts).items():
@@ -93,21 +86,20 @@ def compare(
         print(f"{name:18} {spread}, sent at most {max(ratios):.2f} times the changed layer")
 
 
-def main() -> int:
+def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--mb", type=int, default=500, help="of the base image")
     parser.add_argument("--source-kb", type=int, default=1000, help="of the layer that changes")
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--inside", nargs=2, type=Path, help=argparse.SUPPRESS)
     args = parser.parse_args()
     if min(args.mb, args.source_kb, args.rounds) < 1:
         parser.error("--mb, --source-kb and --rounds must be positive")
-    part = part_of(functools.partial(compare, args=args))
-    if args.inside:
-        return run_inside(part, *args.inside)
-    require("project")
-    return build_and_run(part, "images")
+    if not sandbox.is_possible():
+        parser.error("it needs root, and namespaces for mounts and processes")
+    sandbox.enter()
+    with Lab() as lab:
+        compare(lab, args)
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

@@ -1,1 +1,1 @@
-"""A compose project is deployed and released by one command, without a registry."""
+"""The hosts and the compose project of `test_project.py`."""

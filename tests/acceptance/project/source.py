@@ -1,30 +1,23 @@
 """The files of the Django project on the laptop, and the images that it builds on."""
 
-from __future__ import annotations
+from hostkit.images import POSTGRES, load
 
-from typing import Final
+DIRECTORY = "/root/orders"
+DJANGO = ("django", "asgiref", "sqlparse", "pytz", "psycopg2", "gunicorn", "pkg_resources")
 
-from acceptance.site.hosts import Host
-from systemd import debian_images
-from systemd.debian_images import POSTGRES
-
-DIRECTORY: Final = "/root/orders"
-
-PYTHON_IMAGE: Final = r"""
+PYTHON_IMAGE = r"""
 set -e
 mkdir -p /srv/base/bin /srv/base/tmp && cp /bin/busybox /srv/base/bin
 chroot /srv/base /bin/busybox --install -s /bin
-cd /usr/lib/python3/dist-packages
-libraries=$(ldd /usr/bin/python3 /usr/lib/python3.11/lib-dynload/*.so psycopg2/*.so |
+libraries=$(ldd /usr/bin/python3 $(find $python -name '*.so') |
     grep -o '/[^ ]* (0x' | cut -d' ' -f1 | sort -u)
-packages=$(realpath django asgiref sqlparse pytz psycopg2 gunicorn pkg_resources)
-tar -ch --exclude=contrib --exclude=LC_MESSAGES /usr/bin/python3 /usr/lib/python3.11 \
-    /usr/share/zoneinfo/Etc /usr/share/zoneinfo/*.tab /usr/share/zoneinfo/tzdata.zi \
-    $packages $libraries | tar -xC /srv/base
-tar -cC /srv/base . | podman import --quiet - localhost/django:3
+tar -ch --exclude=contrib --exclude=LC_MESSAGES /usr/bin/python3 $python $libraries \
+    /usr/share/zoneinfo/Etc /usr/share/zoneinfo/*.tab /usr/share/zoneinfo/tzdata.zi |
+    tar -xC /srv/base
+tar -cC /srv/base . | podman import --quiet - $name
 """
 
-COMPOSE: Final = f"""\
+COMPOSE = f"""\
 services:
   db:
     image: {POSTGRES.name}
@@ -60,7 +53,7 @@ x-muster:
   data-every: 5s
 """
 
-FILES: Final = {
+FILES = {
     "compose.yaml": COMPOSE,
     "Dockerfile": """\
 FROM localhost/django:3
@@ -107,7 +100,7 @@ urlpatterns = [re_path("^orders/(.*)", orders)]
     "shop/migrations/__init__.py": "",
 }
 
-MIGRATION: Final = """\
+MIGRATION = """\
 from django.db import migrations
 
 class Migration(migrations.Migration):
@@ -116,14 +109,20 @@ class Migration(migrations.Migration):
 """
 
 
-def create(laptop: Host) -> None:
-    debian_images.load([laptop], POSTGRES, laptop.work)
-    laptop.run(PYTHON_IMAGE)
+def make_python_image(host, name, packages=()):
+    """Make an image of this host's Python, with these of its packages."""
+    folders = " ".join(f"/usr/lib/python3/dist-packages/{each}" for each in packages)
+    host.run(f"name={name} python='/usr/lib/python3.11 {folders}'{PYTHON_IMAGE}")
+
+
+def create(laptop):
+    load([laptop], POSTGRES)
+    make_python_image(laptop, "localhost/django:3", DJANGO)
     for name, text in FILES.items():
         laptop.write(f"{DIRECTORY}/{name}", text)
 
 
-def write_release(laptop: Host, release: int, *, is_bad: bool = False) -> None:
+def write_release(laptop, release, *, is_bad=False):
     """Each release has a migration. A bad one deletes all orders, and its server does not start."""
     sql = f"CREATE TABLE IF NOT EXISTS orders (token text); ALTER TABLE orders ADD c{release} int"
     migration = MIGRATION.format(
