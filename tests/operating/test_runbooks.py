@@ -43,7 +43,7 @@ def hosts(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Site]:
 
 def founding_steps() -> list[Step]:
     """These steps create the cluster for the other pages. The rest of that page needs workers
-    under systemd, so tests/acceptance/tutorial.py follows it."""
+    under systemd, so tests/acceptance/test_tutorial.py follows it."""
     text = FIRST.read_text()
     until = text.index("\n## 4. ")
     return list(steps_of(text[:until]))
