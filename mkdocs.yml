@@ -175,6 +175,7 @@ nav:
       - Architecture: ARCHITECTURE.md
       - Decisions: docs/internals/decisions/README.md
       - Add a component: docs/internals/add-a-component.md
+      - Test on real hosts: docs/internals/test-on-real-hosts.md
       - Scenario files: docs/internals/scenario-files.md
       - Experiments: docs/internals/experiments.md
       - Run the benchmarks: docs/internals/run-the-benchmarks.md

@@ -1,11 +1,11 @@
-# Runs `make check-change` or `make check-release`, divided among parallel jobs.
+# Runs `make check-change`, `make check-release` or `make check-soak`, divided among parallel jobs.
 name: Checks
 
 on:
   workflow_call:
     inputs:
       level:
-        description: change or release
+        description: change, release or soak
         type: string
         required: true
 
@@ -15,7 +15,7 @@ permissions:
 jobs:
   check:
     runs-on: ubuntu-24.04
-    timeout-minutes: ${{ inputs.level == 'change' && 90 || 180 }}
+    timeout-minutes: ${{ inputs.level == 'change' && 90 || inputs.level == 'release' && 180 || 360 }}
     strategy:
       fail-fast: false
       matrix:
@@ -66,6 +66,7 @@ jobs:
           name: logs-${{ matrix.job }}-${{ github.run_attempt }}
           path: |
             .checks
+            build/checks
             nemesis.*
           include-hidden-files: true
           if-no-files-found: ignore

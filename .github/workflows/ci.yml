@@ -6,6 +6,7 @@ on:
   pull_request:
   schedule:
     - cron: "17 3 * * *"
+    - cron: "17 9 * * 6"
   workflow_dispatch:
 
 permissions:
@@ -20,5 +21,5 @@ jobs:
   checks:
     uses: ./.github/workflows/checks.yml
     with:
-      # Every night, and on request, all checks run.
-      level: ${{ (github.event_name == 'push' || github.event_name == 'pull_request') && 'change' || 'release' }}
+      # The checks of a release run every night and on request, and the soak runs on Saturdays.
+      level: ${{ (github.event_name == 'push' || github.event_name == 'pull_request') && 'change' || github.event.schedule == '17 9 * * 6' && 'soak' || 'release' }}
