@@ -1,4 +1,4 @@
-"""Run the transcripts in the documentation, and compare their output.
+"""Read the transcripts in the documentation, and compare their output.
 
 A fenced block of kind `console` shows commands on several hosts, with their output:
 
@@ -23,14 +23,10 @@ would wait.
 from __future__ import annotations
 
 import re
-import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from testkit.site import Site
-
 RETRY_TIMEOUT_S = 60.0
-RETRY_INTERVAL_S = 0.3
 READ_ONLY_COMMANDS = re.compile(
     r"muster (status|members|raft|partition|upgrade|safe-to-stop|events|doctor|agents|info"
     r"|discovery|topology)( --?\w[^|;&]*)?|muster kv (get|ls) .*|muster keys status"
@@ -94,28 +90,6 @@ def _blocks(text: str) -> Iterator[tuple[int, list[str]]]:
             block.append(line.rstrip())
 
 
-def run_step(site: Site, step: Step) -> None:
-    """Run a step. Errors: AssertionError that shows the documented output and the real one."""
-    host = site.hosts[step.host]
-    if step.loses:
-        host.lose_disk() if step.loses == "disk" else host.kill_daemon()
-        return
-    shown = step.shown
-    typed = b""
-    if shown and shown[0].endswith(PASTE):
-        shown = shown[1:]
-        typed = site.secret()
-    may_retry = READ_ONLY_COMMANDS.fullmatch(step.command) is not None
-    deadline = time.monotonic() + (RETRY_TIMEOUT_S if may_retry else 0.0)
-    while True:
-        code, output = host.run(step.command, typed)
-        if code == step.exit_code and matches(shown, output):
-            return
-        if time.monotonic() >= deadline:
-            raise AssertionError(_difference(step, code, output))
-        time.sleep(RETRY_INTERVAL_S)
-
-
 def matches(shown: list[str], output: str) -> bool:
     """Whether the `output` fits the documented lines. If there are none, any output fits."""
     if not shown:
@@ -129,14 +103,4 @@ def matches(shown: list[str], output: str) -> bool:
             parts.append(".*?".join(words) + r"[ ]*\n")
     return (
         re.fullmatch("".join(parts), output if output.endswith("\n") else output + "\n") is not None
-    )
-
-
-def _difference(step: Step, code: int, output: str) -> str:
-    shown = "\n".join(f"    {line}" for line in step.shown)
-    came = "\n".join(f"    {line}" for line in output.splitlines())
-    return (
-        f"line {step.line}: {step.host}# {step.command}\n"
-        f"exit code {code}, where {step.exit_code} is documented\nit said:\n{came}\n"
-        f"where this is documented:\n{shown}"
     )
