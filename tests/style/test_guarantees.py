@@ -1,4 +1,4 @@
-"""Each promise in docs/trust/guarantees.md has a page, and tests that `make check-release` runs."""
+"""Each promise in docs/trust/guarantees.md has a page, and tests that run before a release."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs/trust/guarantees.md").read_text(encoding="utf-8")
 PROMISES = re.findall(r"^- .*(?:\n .*)*", PAGE.partition("## Not promised")[0], re.MULTILINE)
 TEST_FILES = Checkout(ROOT).test_files()
-CHECKS = catalog.release("0", TEST_FILES)
+CHECKS = [*catalog.release("0", TEST_FILES), *catalog.soak("0")]
 
 
 def evidence_in(text: str) -> list[str]:

@@ -81,7 +81,7 @@ def test_the_tests_on_real_hosts_of_any_one_package_fit_into_a_change():
         ("protocol/muster_protocol/limits.py", "tests/integration/test_hostile.py"),
         ("tests/testkit/routed_sites.py", "tests/integration/test_ingress.py"),
         ("tests/deviations/conftest.py", "tests/deviations/test_applying.py"),
-        ("docs/operating/runbooks.md", "tests/operating/test_runbooks.py"),
+        ("docs/python/agents.md", "tests/integration/test_agents_page.py"),
         ("packaging/deb.py", "tests/integration/test_packaging.py"),
         ("tests/integration/test_cron.py", "tests/integration/test_cron.py"),
     ],
