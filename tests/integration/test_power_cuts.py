@@ -2,22 +2,18 @@
 
 import pytest
 
-from acceptance import cuts
-from hostkit.network import can_make_namespaces
+from databases.cloud import Cloud
 from muster.volumes.btrfs.image import why_no_image
-from testkit.recording import Record
 
 pytestmark = pytest.mark.slow
 
 
-def test_a_btrfs_volume_fails_over_to_a_replica_that_lost_power_after_a_receive(tmp_path):
-    if reason := why_no_image(tmp_path / "volume", 2**29):
+def test_a_btrfs_volume_fails_over_to_a_replica_that_lost_power_after_a_receive(lab):
+    if reason := why_no_image(lab.work / "volume", 2**29):
         pytest.skip(reason)
-    if not can_make_namespaces():
-        pytest.skip("needs network namespaces and bridges")
-    sizes = "--database sqlite --files 100 --pages 100 --rate 20 --image-mib 256"
-    options = f"{sizes} --cuts 2 --only recorded host --seed 0"
-    record = Record()
-    cuts.run(cuts.parser().parse_args(options.split()), record)
-    assert list(record.samples) == ["recorded", "host"]
-    assert record.samples["host"]["sqlite"]["announced_s"][0] > 0
+    cloud = Cloud(lab, "sqlite", files=100, pages=100, rate=20, size_bytes=2**28, copies=1)
+    cloud.cut("recorded")
+    announced = cloud.cut("host")
+    assert sum(until - since for since, until in announced) > 0
+    cloud.judge_library()
+    assert cloud.has_dropped_a_write
