@@ -1,4 +1,4 @@
-"""The web service that `acceptance.rollouts` deploys. It shares no code with muster.
+"""The web service that the acceptance test `rollouts` deploys. It shares no code with muster.
 
 Each version opens its port at once, and answers with status 500 until it is ready. So a client
 notices a version that it should not have reached. On SIGTERM it finishes the requests that it has.
@@ -75,9 +75,9 @@ class Request(BaseHTTPRequestHandler):
 
     def _answer(self, statement: str, *values: object) -> None:
         is_ready = self.server.is_ready
-        body = json.dumps(self.server.query(statement, *values) if is_ready else []).encode()
+        rows = self.server.query(statement, *values) if is_ready else []
+        body = json.dumps({"version": self.server.version, "rows": rows}).encode()
         self.send_response(200 if is_ready else 500)
-        self.send_header("x-version", self.server.version)
         self.send_header("content-length", str(len(body)))
         self.end_headers()
         self.wfile.write(body)
