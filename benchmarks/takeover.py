@@ -14,6 +14,7 @@ import os
 import random
 import re
 import signal
+import socket
 import statistics
 import subprocess
 import sys
@@ -24,14 +25,19 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
 
-from hostkit.network import Lan, can_make_namespaces, ip, lan
-from muster.node.commands.local_cluster import LocalNode, wait_for
-from muster_protocol.errors import LocalError, MusterError
-from support.etcd_cluster import missing
+from hostkit.beats import Beats
+from hostkit.cluster import Cluster
+from hostkit.host import Host
+from hostkit.lab import Lab
+from hostkit.network import NETWORK, OUTSIDE, Lan, ip, lan
+from hostkit.waiting import TIMEOUT_S, until
+from muster_protocol.errors import LocalError
+from support.real_hosts import enter_sandbox
 from testkit.recording import Record, add_record_option, recording
-from testkit.takeover import ADDRESS, CLIENT, TIMEOUT_S, Site, answers, has_address, site
+from testkit.takeover import ADDRESS, move, run_beats, settle, settled_hosts, timeouts_s
 
 AIM_S: Final = 3.0
+PROBE_TIMEOUT_S: Final = 0.02
 
 KEEPALIVED: Final = f"""
 vrrp_instance web {{
@@ -42,6 +48,19 @@ vrrp_instance web {{
     }}
 }}
 """
+
+
+def answers(network: Lan) -> bool:
+    """Whether a host has `ADDRESS`, as a client on the switch sees it: it refuses a connection."""
+    with network.at(0), socket.socket() as probe:
+        probe.settimeout(PROBE_TIMEOUT_S)
+        try:
+            probe.connect((ADDRESS, 9))
+        except ConnectionRefusedError:
+            return True
+        except OSError:  # a timeout, or nobody has answered ARP
+            return False
+    raise LocalError(f"somebody listens at {ADDRESS}")
 
 
 class Keepalived:
@@ -64,18 +83,22 @@ class Keepalived:
             start_new_session=True,
         )
 
+    def _has_address(self, number: int) -> bool:
+        with self.network.at(number):
+            return f" {ADDRESS}\n" in Path("/proc/thread-self/net/fib_trie").read_text()
+
     def master(self) -> int:
         def only() -> int:
-            holders = [each for each in self._processes if has_address(self.network, each)]
+            holders = [each for each in self._processes if self._has_address(each)]
             return holders[0] if len(holders) == 1 and answers(self.network) else 0
 
-        return wait_for(only, TIMEOUT_S, "keepalived has no master")
+        return until(only, "keepalived has no master")
 
     def kill(self, number: int) -> None:
         process = self._processes.pop(number)
         os.killpg(process.pid, signal.SIGKILL)
         process.wait()
-        if has_address(self.network, number):
+        if self._has_address(number):
             ip("-n", self.network.prefix(number)[-1], "addr", "del", f"{ADDRESS}/24", "dev", "eth0")
 
     def close(self) -> None:
@@ -90,7 +113,7 @@ def keepalived() -> Iterator[Keepalived]:
         lan(f"vrrp-{os.getpid()}", 3) as network,
         contextlib.closing(Keepalived(network, Path(directory))) as made,
     ):
-        network.add_other(CLIENT)
+        network.add_other(f"{NETWORK}.{OUTSIDE}")
         for number in (1, 2, 3):
             made.start(number)
         yield made
@@ -106,56 +129,56 @@ def when(condition: Callable[[], object]) -> float:
     return time.monotonic()
 
 
-def call_agent(node: LocalNode) -> bool:
-    with node.client(TIMEOUT_S) as client:
+def call_agent(host: Host) -> bool:
+    with host.client() as client:
         return bool(client.agent("counter").call("add"))
 
 
-def power_cut(ours: Site, theirs: Keepalived, record: Record, *, is_leader: bool) -> None:
-    leader = ours.cluster.wait_for_leader()
-    victim = leader if is_leader else next(node for node in ours.nodes if node is not leader)
-    survivor = next(node for node in ours.nodes if node is not victim)
+def power_cut(
+    ours: Cluster, beats: Beats, setting: str, theirs: Keepalived, record: Record, case: str
+) -> None:
+    leader = ours.leader()
+    victim = leader if case == "leader" else ours.without(leader)[0]
+    survivor = ours.without(victim)[0]
     for name in ("web", "counter"):
-        ours.move(name, victim)
-    ours.settle()
+        move(ours, name, victim)
+    settle(ours, setting)
     master = theirs.master()
-    when(lambda: answers(ours.network) and call_agent(survivor))
-    ledger = ours.ledgers["web"]
-    starts = len(ledger.runs())
+    when(lambda: answers(victim.lan) and call_agent(survivor))
+    starts = len(beats.runs())
     time.sleep(random.random())  # any moment between two heartbeats, and two advertisements
     with ThreadPoolExecutor() as pool:
         their_cut = time.monotonic()
         theirs.network.cut(master)
         their_address = pool.submit(when, functools.partial(answers, theirs.network))
         cut = time.monotonic()
-        ours.of[victim].cut_power()
-        address = pool.submit(when, functools.partial(answers, ours.network))
+        victim.cut_power()
+        address = pool.submit(when, functools.partial(answers, victim.lan))
         agent = pool.submit(when, functools.partial(call_agent, survivor))
         theirs.kill(master)
-    when(lambda: len(ledger.runs()) > starts)
+    when(lambda: len(beats.runs()) > starts)
     figures = {
         "address_s": address.result() - cut,
-        "command_s": ledger.runs()[starts].first - cut,
+        "command_s": beats.runs()[starts].first - cut,
         "agent_s": agent.result() - cut,
     }
-    case = "leader" if is_leader else "follower"
-    record.add(case, ours.setting, **figures)
+    record.add(case, setting, **figures)
     record.add(case, "keepalived", address_s=their_address.result() - their_cut)
     shown = ", ".join(f"{name[:-2]} {value:.2f} s" for name, value in figures.items())
-    print(f"{ours.setting}, {case}: {shown}; keepalived {their_address.result() - their_cut:.2f} s")
+    print(f"{setting}, {case}: {shown}; keepalived {their_address.result() - their_cut:.2f} s")
     theirs.start(master)
-    ours.of[victim].boot()
-    wait_for(lambda: None not in ours.timeouts_s(), TIMEOUT_S, "the host is not back")
+    victim.boot()
+    until(lambda: None not in timeouts_s(ours), "the host is not back")
 
 
 def measure(setting: str, cuts: int, theirs: Keepalived, record: Record) -> None:
-    with site(setting) as ours:
-        ledger = ours.run("web", "--address", f"{ADDRESS}/24")
-        ours.muster("new", "counter")
-        ours.muster("run", "counter.py")
+    with Lab() as lab:
+        ours = settled_hosts(lab, setting)
+        beats = run_beats(ours, "web", f"--address {ADDRESS}/24")
+        ours.run(f"cd {lab.shared} && muster new counter && muster run counter.py")
         for number in range(cuts):
-            power_cut(ours, theirs, record, is_leader=bool(number % 2))
-        record.failures += ledger.overlaps()
+            power_cut(ours, beats, setting, theirs, record, "leader" if number % 2 else "follower")
+        record.failures += beats.overlaps()
 
 
 def report(record: Record) -> None:
@@ -178,20 +201,13 @@ def main() -> int:
     parser.add_argument("--default", type=int, default=4, metavar="CUTS", help="without it")
     add_record_option(parser)
     arguments = parser.parse_args()
-    lacking = missing({"keepalived": "keepalived"})
-    if lacking or not can_make_namespaces():
-        print(f"bench takeover: {lacking or 'needs root and network namespaces'}", file=sys.stderr)
-        return 1
-    try:
-        with recording("takeover", arguments) as record, keepalived() as theirs:
-            shown = subprocess.run(["keepalived", "-v"], capture_output=True, text=True, check=True)
-            record.versions["keepalived"] = re.findall(r" v(\S+)", shown.stderr + shown.stdout)[0]
-            for setting in ("fast", "default"):
-                if cuts := getattr(arguments, setting):
-                    measure(setting, cuts, theirs, record)
-    except MusterError as error:
-        print(f"bench takeover: {error}", file=sys.stderr)
-        return 1
+    enter_sandbox("takeover", "keepalived")
+    with recording("takeover", arguments) as record, keepalived() as theirs:
+        shown = subprocess.run(["keepalived", "-v"], capture_output=True, text=True, check=True)
+        record.versions["keepalived"] = re.findall(r" v(\S+)", shown.stderr + shown.stdout)[0]
+        for setting in ("fast", "default"):
+            if cuts := getattr(arguments, setting):
+                measure(setting, cuts, theirs, record)
     report(record)
     for failure in record.failures:
         print(f"WRONG: {failure}")
