@@ -14,24 +14,18 @@ keeps it busy. Both hosts, a third voter and pgbench share this machine's cores 
 from __future__ import annotations
 
 import argparse
-import contextlib
 import os
-import shutil
-import signal
 import statistics
 import sys
-import tempfile
 import time
-from collections.abc import Iterator
-from pathlib import Path
 from typing import Final
 
-from hostkit.network import can_make_namespaces
+from hostkit.lab import Lab
 from muster_protocol.errors import LocalError, MusterError
 from support.increments import add_files, image_bytes, measure_increments
+from support.real_hosts import enter_sandbox
 from support.volume_hosts import (
     POLL_INTERVAL_S,
-    POSTGRES,
     STEP_TIMEOUT_S,
     Database,
     Hosts,
@@ -39,7 +33,6 @@ from support.volume_hosts import (
     output_of,
     plain_database,
     received_bytes,
-    volume_hosts,
 )
 from testkit.recording import Record, add_record_option, recording
 
@@ -48,12 +41,6 @@ MODES: Final = {
     "default": (),
     "treelog": ("--data-treelog",),
     "nocow": ("--data-treelog", "--data-nocow"),
-}
-PACKAGES: Final = {
-    "btrfs": "btrfs-progs",
-    "rsync": "rsync",
-    "time": "time",
-    f"{POSTGRES}/pgbench": "postgresql",
 }
 MIB: Final = 2**20
 DATABASE_BYTES: Final = 3 * 2**30
@@ -163,7 +150,7 @@ class Scenario:
         acknowledged(pgbench)
         acknowledged(self._database.pgbench(args.clients, args.seconds))
         expected = self._database.transactions()
-        hosts.boot(hosts.standby)
+        hosts.standby.boot()
         hosts.await_replica()
         hosts.move()
         self._add("failback", mib=(received_bytes(hosts.active) - before) / MIB)
@@ -171,24 +158,17 @@ class Scenario:
             raise LocalError("the failback has lost transactions")
 
 
-@contextlib.contextmanager
-def scratch() -> Iterator[Path]:
-    with tempfile.TemporaryDirectory(prefix="muster-bench-") as name:
-        Path(name).chmod(0o755)  # PostgreSQL does not run as root
-        yield Path(name)
-
-
 def measure(args: argparse.Namespace, record: Record) -> None:
     for mode in args.modes:
         if not set(args.parts) & ({*PARTS} - {"increment"} if mode == "default" else {"pgbench"}):
             continue
-        with scratch() as top, plain_database(top / "plain") as plain, volume_hosts(top) as hosts:
+        with Lab() as lab, plain_database(lab.work / "plain") as plain:
             plain.fill(args.scale)
             record.versions["postgres"] = plain.query("SHOW server_version").split()[0]
-            Scenario(hosts, mode, args, record).run(plain)
+            Scenario(Hosts(lab), mode, args, record).run(plain)
     if "increment" in args.parts:
-        with scratch() as top:
-            measure_increments(top, sorted(set(args.counts)), args.rounds, record)
+        with Lab() as lab:
+            measure_increments(lab.work, sorted(set(args.counts)), args.rounds, record)
 
 
 def positive(text: str) -> int:
@@ -212,11 +192,7 @@ def main() -> int:
     add("--scale", type=positive, default=5, help="of pgbench")
     add_record_option(parser)
     args = parser.parse_args()
-    if not can_make_namespaces():
-        sys.exit("bench large_volume: needs root, iproute2 and network namespaces")
-    if lacking := [package for name, package in PACKAGES.items() if not shutil.which(name)]:
-        sys.exit(f"bench large_volume: on Debian, first run apt-get install {' '.join(lacking)}")
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))  # so clean-up runs
+    enter_sandbox("large_volume", "btrfs-progs", "rsync", "time", "postgresql")
     try:
         with recording("large_volume", args, round_s=args.seconds) as record:
             measure(args, record)

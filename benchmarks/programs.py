@@ -15,29 +15,28 @@ from __future__ import annotations
 import argparse
 import collections
 import contextlib
-import os
-import signal
 import statistics
-import subprocess
 import sys
-import tempfile
 import time
-from collections.abc import Callable, Iterator
-from dataclasses import asdict, dataclass
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import psutil
 
-from hostkit.network import Lan, can_make_namespaces, cluster_on, lan
-from muster.node.commands.local_cluster import LocalCluster, LocalNode, ask, wait_for
-from muster_protocol.control.programs import Declared, DeclaredTask, InstanceRow, ProgramsResult
-from muster_protocol.errors import MusterError
-from testkit.hosts import LanHost
+from databases.site import await_whole
+from hostkit import faults
+from hostkit.beats import Beats
+from hostkit.cluster import Cluster, status_of
+from hostkit.host import Host, Service
+from hostkit.lab import Lab
+from hostkit.namespace import WITHOUT_SYSTEMD, NamespaceHost
+from hostkit.waiting import until
+from muster_protocol.control.programs import Declared, DeclaredTask, InstanceRow
+from support.real_hosts import enter_sandbox
 from testkit.recording import Record, add_record_option, recording
-from testkit.settled import SETTLE_S, is_whole
+from testkit.settled import SETTLE_S
 
-SIZE: Final = 3
 NAME: Final = "beating"
 PROGRAM: Final = Path(__file__).parent / "support" / "beating.py"
 
@@ -50,145 +49,68 @@ WATCH_S: Final = 12.0
 RESTART_S: Final = 1.0
 """After this time systemd starts a worker again (`RestartSec`)."""
 
+Hosts = Cluster[NamespaceHost]
 
-class Bench:
-    """A cluster whose hosts can be hurt."""
 
-    def __init__(self, cluster: LocalCluster, network: Lan) -> None:
-        self.cluster = cluster
-        self._hosts = {node: LanHost(network, node) for node in cluster.nodes}
+def restart_daemon(host: Host) -> None:
+    host.stop(Service.DAEMON)
+    host.start(Service.DAEMON)
 
-    def other(self, node: LocalNode) -> LocalNode:
-        """A node that the fault of `node` does not hit."""
-        return next(each for each in self.cluster.nodes if each is not node)
 
-    # --- faults ---------------------------------------------------------------------------------
-
-    def cut(self, node: LocalNode) -> None:
-        self._hosts[node].isolate()
-
-    def reconnect(self, node: LocalNode) -> None:
-        self._hosts[node].reconnect()
-
-    def kill_host(self, node: LocalNode) -> None:
-        self._hosts[node].cut_power()
-
-    def boot(self, node: LocalNode) -> None:
-        self._hosts[node].boot()
-
-    def restart_daemon(self, node: LocalNode) -> None:
-        node.stop()
-        node.start()
-
-    def kill_worker(self, node: LocalNode) -> None:
-        assert node.worker is not None
-        node.worker.kill()
-        node.worker.wait()
+def kill_worker(host: Host) -> None:
+    with faults.dead(Service.WORKER)(host):
         time.sleep(RESTART_S)
-        node.start_worker()
-
-    def drain(self, node: LocalNode) -> None:
-        with node.client() as client:
-            client.call("hosts.drain", node=node.name)
-
-    def undrain(self, node: LocalNode) -> None:
-        with node.client() as client:
-            client.call("hosts.undrain", node=node.name)
-
-    def nothing(self, node: LocalNode) -> None:
-        """The fault has ended by itself."""
 
 
-@dataclass(frozen=True)
-class Fault:
-    """`begin` and `end` get the host of the program."""
+RESTARTED_DAEMON: Final = faults.Fault("restart", restart_daemon, lambda _: None)
+RESTARTED_WORKER: Final = faults.Fault("worker", kill_worker, lambda _: None)
+DRAIN: Final = faults.Fault(
+    "drain",
+    lambda host: host.call("hosts.drain", node=host.name),
+    lambda host: host.call("hosts.undrain", node=host.name),
+)
+
+
+class Case(NamedTuple):
+    """The fault hits the host of the program."""
 
     title: str
-    begin: Callable[[Bench, LocalNode], None]
-    end: Callable[[Bench, LocalNode], None]
+    fault: faults.Fault
     hits_leader: bool = False
-    may_overlap: bool = False
-    """Whether the program should not notice."""
 
 
 FAULTS: Final = {
-    "cut": Fault("host cut off", Bench.cut, Bench.reconnect),
-    "killed": Fault("host killed", Bench.kill_host, Bench.boot),
-    "leader": Fault("leader's host killed", Bench.kill_host, Bench.boot, hits_leader=True),
-    "restart": Fault(
-        "leader's `musterd` restarted",
-        Bench.restart_daemon,
-        Bench.nothing,
-        hits_leader=True,
-        may_overlap=True,
-    ),
-    "worker": Fault("worker killed, and started again after 1 s", Bench.kill_worker, Bench.nothing),
-    "drain": Fault("host drained", Bench.drain, Bench.undrain),
+    "cut": Case("host cut off", faults.PARTITION),
+    "killed": Case("host killed", faults.POWER_CUT),
+    "leader": Case("leader's host killed", faults.POWER_CUT, hits_leader=True),
+    "restart": Case("leader's `musterd` restarted", RESTARTED_DAEMON, hits_leader=True),
+    "worker": Case("worker killed, and started again after 1 s", RESTARTED_WORKER),
+    "drain": Case("host drained", DRAIN),
 }
 
 
-@dataclass(frozen=True)
-class InstanceSpan:
-    """One instance, from its first to its last line."""
-
-    epoch: int
-    first: float
-    last: float
-
-
-class Diary:
-    """What the instances have written."""
-
-    def __init__(self, path: Path) -> None:
-        self.path = path
-        self._read_bytes = 0
-        self._spans: dict[int, InstanceSpan] = {}
-        path.touch()
-
-    def spans(self) -> list[InstanceSpan]:
-        """All instances so far, in the order of their epochs."""
-        with self.path.open("rb") as file:
-            file.seek(self._read_bytes)
-            lines = file.read()
-        self._read_bytes += len(lines)  # each line is written at once, so the last one is complete
-        for line in lines.decode().splitlines():
-            epoch = int(line.split()[0])
-            at = float(line.split()[1])
-            known = self._spans.get(epoch, InstanceSpan(epoch, at, at))
-            self._spans[epoch] = InstanceSpan(epoch, min(known.first, at), max(known.last, at))
-        return [self._spans[epoch] for epoch in sorted(self._spans)]
-
-    def newest(self) -> int:
-        """The epoch of the newest instance; 0 if none has run."""
-        return max((run.epoch for run in self.spans()), default=0)
-
-    def overlaps(self, since: int) -> int:
-        """How many instances after the epoch `since` began before all earlier ones had ended."""
-        runs = self.spans()
-        return sum(
-            run.epoch > since and any(earlier.last >= run.first for earlier in runs[:number])
-            for number, run in enumerate(runs)
-        )
-
-    def left_behind(self) -> int:
-        """How many processes there are of all instances but the newest one, with their
-        subreapers."""
-        newest = str(self.newest())
-        found = 0
-        for process in psutil.process_iter():
-            with contextlib.suppress(psutil.NoSuchProcess):
-                is_ours = str(self.path) in process.cmdline()
-                found += is_ours and process.environ().get("MUSTER_EPOCH") != newest
-        return found
-
-
-@dataclass(frozen=True)
-class Run:
+class Run(NamedTuple):
     """`recovery_s`: from the fault until a new instance ran; 0 if the old one went on."""
 
     recovery_s: float
     overlaps: int
     left_behind: int
+
+
+def newest(beats: Beats) -> int:
+    """The epoch of the newest instance; 0 if none has run."""
+    return max((run.epoch for run in beats.runs()), default=0)
+
+
+def left_behind(beats: Beats) -> int:
+    """How many processes there are of all instances but the newest one, with their subreapers."""
+    epoch = str(newest(beats))
+    found = 0
+    for process in psutil.process_iter():
+        with contextlib.suppress(psutil.NoSuchProcess):
+            is_ours = str(beats.path) in process.cmdline()
+            found += is_ours and process.environ().get("MUSTER_EPOCH") != epoch
+    return found
 
 
 def main() -> int:
@@ -205,125 +127,92 @@ def main() -> int:
         parser.error("--faults has no effect with --runs 0")
     if arguments.record and not (arguments.runs and arguments.faults):
         parser.error("--record needs at least one run of a fault")
-    if not can_make_namespaces():
-        print("bench programs: needs root, iproute2 and network namespaces", file=sys.stderr)
-        return 2
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))  # so clean-up runs
+    enter_sandbox("programs")
     is_well = True
-    try:
-        if arguments.runs and arguments.faults:
-            with recording("programs", arguments) as record, hosts() as bench:
-                is_well = faults(bench, arguments.faults, arguments.runs, record)
-        if arguments.programs:
-            with hosts() as bench:
-                many(bench.cluster, arguments.programs, arguments.idle)
-    except MusterError as error:
-        print(f"bench programs: {error}", file=sys.stderr)
-        return 1
+    if arguments.runs and arguments.faults:
+        with recording("programs", arguments) as record, hosts() as cluster:
+            is_well = hurt(cluster, arguments.faults, arguments.runs, record)
+    if arguments.programs:
+        with hosts() as cluster:
+            many(cluster, arguments.programs, arguments.idle)
     return 0 if is_well else 1
 
 
 @contextlib.contextmanager
-def hosts() -> Iterator[Bench]:
-    """Three hosts that can run programs."""
-    with (
-        tempfile.TemporaryDirectory(prefix="muster-bench-") as directory,
-        lan(f"programs-{os.getpid()}", SIZE) as network,
-        cluster_on(network, Path(directory)) as cluster,
-    ):
-        for node in cluster.nodes:
-            node.start_worker()
-        settle(cluster)
+def hosts() -> Iterator[Hosts]:
+    with Lab() as lab:
+        cluster = lab.namespaces(prefix=WITHOUT_SYSTEMD)
+        await_whole(cluster)
         time.sleep(SETTLE_S)  # no request tells whether a node has settled
-        yield Bench(cluster, network)
+        yield cluster
 
 
-def settle(cluster: LocalCluster) -> None:
-    """Wait until all nodes are healthy, and all hosts can run programs."""
-    wait_for(lambda: is_whole(cluster), RECOVERY_TIMEOUT_S, "not all nodes are healthy")
-    wait_for(
-        lambda: len(programs(cluster.nodes[0]).hosts) == cluster.size,
-        RECOVERY_TIMEOUT_S,
-        "not all hosts can run programs",
-    )
-
-
-def programs(node: LocalNode) -> ProgramsResult:
-    with node.client() as client:
-        result: ProgramsResult = client.call("programs.list")
-    return result
-
-
-def declare(node: LocalNode, name: str, *command: str) -> None:
-    with node.client() as client:
-        program = Declared(task=DeclaredTask(command=command))
-        client.call("programs.put", name=name, program=program)
+def declare(host: Host, name: str, *command: str) -> None:
+    host.call("programs.put", name=name, program=Declared(task=DeclaredTask(command=command)))
 
 
 # --- faults -------------------------------------------------------------------------------------
 
 
-def faults(bench: Bench, names: list[str], runs: int, record: Record) -> bool:
+def hurt(cluster: Hosts, names: list[str], runs: int, record: Record) -> bool:
     """Print a row for each fault. Returns whether no instances ran at the same time, and nothing
     was left behind."""
-    diary = Diary(bench.cluster.directory / "diary")
-    declare(bench.cluster.nodes[0], NAME, sys.executable, "-IS", str(PROGRAM), str(diary.path))
+    beats = Beats(Path(cluster.up.shared, "beats"))
+    declare(cluster.up, NAME, sys.executable, "-IS", str(PROGRAM), str(beats.path))
     print("| fault | runs | runs again after, median | worst | copies at the same time "
           "| processes left behind |\n|---|---:|---:|---:|---:|---:|", flush=True)  # fmt: skip
     for name in names:
-        fault = FAULTS[name]
+        case = FAULTS[name]
         done = []
         for number in range(1, runs + 1):
-            done.append(once(bench, fault, diary))
-            record.add(name, **asdict(done[-1]))
+            done.append(once(cluster, case, beats))
+            record.add(name, **done[-1]._asdict())
             print(f"{name} {number}: {done[-1]}", file=sys.stderr, flush=True)
         times = [run.recovery_s for run in done]
         overlaps = sum(run.overlaps for run in done)
         left = sum(run.left_behind for run in done)
-        print(f"| {fault.title} | {runs} | {statistics.median(times):.1f} s | {max(times):.1f} s "
+        print(f"| {case.title} | {runs} | {statistics.median(times):.1f} s | {max(times):.1f} s "
               f"| {overlaps} | {left} |", flush=True)  # fmt: skip
         if overlaps or left:
-            record.failures.append(f"{fault.title}: {overlaps} overlaps, {left} processes left")
+            record.failures.append(f"{case.title}: {overlaps} overlaps, {left} processes left")
     return not record.failures
 
 
-def once(bench: Bench, fault: Fault, diary: Diary) -> Run:
+def once(cluster: Hosts, case: Case, beats: Beats) -> Run:
     """Hurt the program's host, and wait until the cluster has recovered."""
-    leader = bench.cluster.wait_for_leader()
-    host = leader if fault.hits_leader else bench.other(leader)
-    since = diary.newest()
-    place(host, diary)
-    epoch = diary.newest()
+    leader = cluster.leader()
+    host = leader if case.hits_leader else cluster.without(leader)[0]
+    overlaps = len(beats.overlaps())
+    place(host, beats)
+    epoch = newest(beats)
     began = time.monotonic()
-    fault.begin(bench, host)
-    if fault.may_overlap:
-        time.sleep(WATCH_S)
-    else:
-        wait_for(lambda: diary.newest() > epoch, RECOVERY_TIMEOUT_S, f"{NAME} does not run again")
-    new = [run.first - began for run in diary.spans() if run.epoch > epoch]
-    left_behind = diary.left_behind()
-    fault.end(bench, host)
-    settle(bench.cluster)
-    return Run(min(new, default=0.0), diary.overlaps(since), left_behind)
+    with case.fault(host):
+        if case.fault is RESTARTED_DAEMON:
+            time.sleep(WATCH_S)
+        else:
+            until(lambda: newest(beats) > epoch, f"{NAME} does not run again", RECOVERY_TIMEOUT_S)
+        new = [run.first - began for run in beats.runs() if run.epoch > epoch]
+        left = left_behind(beats)
+    await_whole(cluster)
+    return Run(min(new, default=0.0), len(beats.overlaps()) - overlaps, left)
 
 
-def place(host: LocalNode, diary: Diary) -> None:
+def place(host: Host, beats: Beats) -> None:
     """Move the program to that host, and wait until it runs there."""
 
     def is_there() -> bool:
         instances = [(instance.node, instance.epoch) for instance in running(host)]
-        return instances == [(host.name, diary.newest())]
+        return instances == [(host.name, newest(beats))]
 
-    wait_for(lambda: running(host), RECOVERY_TIMEOUT_S, f"{NAME} does not run")
-    with host.client() as client:
-        client.call("programs.move", name=NAME, to=host.name)
-    wait_for(is_there, RECOVERY_TIMEOUT_S, f"{NAME} does not move to {host.name}")
+    until(lambda: running(host), f"{NAME} does not run", RECOVERY_TIMEOUT_S)
+    host.call("programs.move", name=NAME, to=host.name)
+    until(is_there, f"{NAME} does not move to {host}", RECOVERY_TIMEOUT_S)
 
 
 # --- many programs ------------------------------------------------------------------------------
 
 
-def many(cluster: LocalCluster, count: int, idle_s: float) -> None:
+def many(cluster: Hosts, count: int, idle_s: float) -> None:
     """Print what musterd and the workers cost without programs and with `count` of them, and how
     long it takes to start these."""
     print("| programs | node | `musterd`: CPU | memory | worker: CPU | memory |\n"
@@ -331,43 +220,36 @@ def many(cluster: LocalCluster, count: int, idle_s: float) -> None:
     cost(cluster, 0, idle_s)
     began = time.monotonic()
     for number in range(count):
-        declare(cluster.nodes[0], f"sleeping-{number}", "sleep", "infinity")
+        declare(cluster.up, f"sleeping-{number}", "sleep", "infinity")
     stored = time.monotonic()
-    wait_for(
-        lambda: len(running(cluster.nodes[0])) == count, RECOVERY_TIMEOUT_S, "not all programs run"
-    )
+    until(lambda: len(running(cluster.up)) == count, "not all programs run", RECOVERY_TIMEOUT_S)
     took = time.monotonic() - began
     time.sleep(SETTLE_S)
     cost(cluster, count, idle_s)
-    spread = collections.Counter(instance.node for instance in running(cluster.nodes[0]))
+    spread = collections.Counter(instance.node for instance in running(cluster.up))
     print(f"all {count} ran after {took:.1f} s; to declare them one by one took "
           f"{stored - began:.1f} s of that")  # fmt: skip
     print(f"copies on each host: {sorted(spread.values())}")
 
 
-def running(node: LocalNode) -> list[InstanceRow]:
+def running(host: Host) -> list[InstanceRow]:
     """All instances that run."""
-    instances = [instance for row in programs(node).programs for instance in row.copies]
+    instances = [each for row in host.call("programs.list").programs for each in row.copies]
     return [instance for instance in instances if instance.state == "running"]
 
 
-def cost(cluster: LocalCluster, count: int, seconds: float) -> None:
+def cost(cluster: Hosts, count: int, seconds: float) -> None:
     """Print a row for each node."""
-    pairs = [(psutil.Process(n.pid), psutil.Process(worker_of(n).pid)) for n in cluster.nodes]
+    pairs = [(psutil.Process(x.node.pid), psutil.Process(x.node.worker.pid)) for x in cluster]
     before = [[cpu_s(process) for process in pair] for pair in pairs]
     time.sleep(seconds)
-    for node, pair, used in zip(cluster.nodes, pairs, before, strict=True):
+    for host, pair, used in zip(cluster, pairs, before, strict=True):
         cells = [
             f"{(cpu_s(process) - earlier) / seconds:.1%} | "
             f"{process.memory_info().rss / 2**20:.0f} MiB"
             for process, earlier in zip(pair, used, strict=True)
         ]
-        print(f"| {count} | {ask(node, 'status').role} | {' | '.join(cells)} |", flush=True)
-
-
-def worker_of(node: LocalNode) -> subprocess.Popen[bytes]:
-    assert node.worker is not None
-    return node.worker
+        print(f"| {count} | {status_of(host).role} | {' | '.join(cells)} |", flush=True)
 
 
 def cpu_s(process: psutil.Process) -> float:

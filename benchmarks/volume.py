@@ -11,28 +11,27 @@ from __future__ import annotations
 import argparse
 import collections
 import contextlib
-import signal
 import statistics
 import sys
-import tempfile
 import threading
 import time
-from pathlib import Path
 from typing import Final
 
 import psutil
 
-from databases.hosts import DISK, UNDER_SYSTEMD, Host, hosts
-from hostkit.network import can_make_namespaces
-from muster.node.commands.local_cluster import LocalNode, wait_for
+from hostkit.cluster import Cluster
+from hostkit.host import Host
+from hostkit.lab import Lab
+from hostkit.namespace import UNDER_SYSTEMD
+from hostkit.waiting import until
 from muster_protocol.control.programs import DataRow, Declared, DeclaredRules, DeclaredTask
-from muster_protocol.errors import MusterError
 from muster_protocol.programs.exchange import LEASE_S
 from muster_protocol.programs.records import LIVE
+from support.real_hosts import enter_sandbox
 from testkit.service_manager import Manager
-from testkit.settled import is_whole
 
 NAME: Final = "large"
+VOLUME: Final = f"/srv/{NAME}"
 STEP_TIMEOUT_S: Final = 600.0
 SAMPLE_S: Final = 0.5
 MIB: Final = 2**20
@@ -56,7 +55,7 @@ class Leases:
         self.left_s: list[float] = []
         """How much was left of the lease at each renewal."""
         with host.network():
-            self._manager = Manager(UNDER_SYSTEMD["NOTIFY_SOCKET"])
+            self._manager = Manager(UNDER_SYSTEMD.partition("=")[2])
         threading.Thread(target=self._listen, daemon=True).start()
 
     def _listen(self) -> None:
@@ -87,7 +86,7 @@ class Costs:
         for process in psutil.process_iter():
             with contextlib.suppress(psutil.Error):
                 argv = process.cmdline()
-                if "muster.volumes" in argv and f"{DISK}/{NAME}" in argv:
+                if "muster.volumes" in argv and VOLUME in argv:
                     role = argv[argv.index("muster.volumes") + 1]
                     used = process.cpu_times()
                     self.cpu_s[role, process.pid] = used.user + used.system
@@ -109,45 +108,21 @@ def main() -> int:
     parser.add_argument("--mib", type=int, default=1024)
     parser.add_argument("--pictures", type=int, default=3)
     args = parser.parse_args()
-    if not can_make_namespaces():
-        print("bench volume: needs root, iproute2 and network namespaces", file=sys.stderr)
-        return 2
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))  # so clean-up runs
-    settings = {
-        "node": {"state_dir": f"{DISK}/muster/state"},
-        "worker": {
-            "state_dir": f"{DISK}/muster/worker",
-            "users": ["root"],
-            "data": [DISK],
-            "data_below": "",
-        },
-    }
-    try:
-        with (
-            tempfile.TemporaryDirectory(prefix="muster-bench-") as directory,
-            hosts(Path(directory), 3, disk_bytes=(3 * args.mib + 500) * MIB, settings=settings)
-            as (cluster, machines),
-        ):  # fmt: skip
-            leases = {host.name: Leases(host) for host in machines}
-            for host in machines:
-                host.boot()
-            wait_for(lambda: is_whole(cluster), STEP_TIMEOUT_S, "not all nodes are healthy")
-            return measure(cluster.nodes[0], leases, args.mib, args.pictures)
-    except MusterError as error:
-        print(f"bench volume: {error}", file=sys.stderr)
-        return 1
+    enter_sandbox("volume")
+    with Lab() as lab:
+        cluster = lab.namespaces(disk_bytes=(3 * args.mib + 500) * MIB)
+        return measure(cluster, args.mib, args.pictures)
 
 
-def measure(node: LocalNode, leases: dict[str, Leases], mib: int, snapshots: int) -> int:
-    command = ("python3", "-ISc", WRITER, str(mib * MIB))
-    task = DeclaredTask(command=command, data=f"{DISK}/{NAME}")
-    files = [Path(f"/proc/{each.pid}/root{DISK}/{NAME}/file") for each in node.cluster.nodes]
+def measure(cluster: Cluster, mib: int, snapshots: int) -> int:
+    leases = {host.name: Leases(host) for host in cluster}
+    task = DeclaredTask(command=("python3", "-ISc", WRITER, str(mib * MIB)), data=VOLUME)
+    files = [host.path(f"{VOLUME}/file") for host in cluster]
     is_written = lambda: any(f.exists() and f.stat().st_size >= mib * MIB for f in files)  # noqa: E731
     for replicas in (0, 1):
         program = Declared(task=task, data=DeclaredRules(every_s=5.0, copies=replicas))
-        with node.client() as client:
-            client.call("programs.put", name=NAME, program=program, replace=True)
-        wait_for(is_written, STEP_TIMEOUT_S, "the file is not written")
+        cluster.up.call("programs.put", name=NAME, program=program, replace=True)
+        until(is_written, "the file is not written", STEP_TIMEOUT_S)
     costs = Costs()
     pauses = dict[int, float]()
     began = time.monotonic()
@@ -155,32 +130,27 @@ def measure(node: LocalNode, leases: dict[str, Leases], mib: int, snapshots: int
 
     def is_over() -> bool:
         nonlocal first_s
-        time.sleep(SAMPLE_S)
+        time.sleep(SAMPLE_S)  # frequent samples would take CPU time from the copy
         costs.sample()
-        if (row := data(node)) and (number := newest(row)):
+        if number := newest(row := data(cluster)):
             if not first_s:
                 first_s = time.monotonic() - began
                 print(f"first copy of {mib} MiB: after {first_s:.0f} s; {costs}", flush=True)
             pauses[number] = row.pause_s
         return len(pauses) > snapshots
 
-    wait_for(is_over, STEP_TIMEOUT_S, "not enough snapshots")
+    until(is_over, "not enough snapshots", STEP_TIMEOUT_S)
     print(f"{snapshots} snapshots more: {costs}")
     print(f"pauses: median {statistics.median(pauses.values()):.3f} s, "
           f"worst {max(pauses.values()):.3f} s")  # fmt: skip
-    row = data(node)
-    assert row is not None
-    left_s = leases[row.node].left_s
+    left_s = leases[data(cluster).node].left_s
     print(f"{len(left_s)} renewals of the lease; at least {min(left_s):.1f} of {LEASE_S:.0f} s "
           "were left each time")  # fmt: skip
     return 0 if min(left_s) > 0 else 1
 
 
-def data(node: LocalNode) -> DataRow | None:
-    with contextlib.suppress(MusterError), node.client() as client:
-        rows: list[DataRow] = client.call("programs.data", name=NAME).programs
-        return rows[0] if rows else None
-    return None
+def data(cluster: Cluster) -> DataRow:
+    return cluster.up.call("programs.data", name=NAME).programs[0]
 
 
 def newest(row: DataRow) -> int:

@@ -9,28 +9,20 @@ from __future__ import annotations
 import contextlib
 import os
 import re
+import shlex
 import shutil
 import subprocess
-import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from databases.hosts import UNDER_SYSTEMD
-from hostkit.control_groups import delegated
-from hostkit.network import Lan, lan, nodes_on
-from muster.node.commands.local_cluster import (
-    WORKER,
-    LocalCluster,
-    LocalNode,
-    OutOfTime,
-    launch,
-    wait_for,
-)
+from hostkit.host import Service
+from hostkit.lab import Lab
+from hostkit.namespace import NamespaceHost
+from hostkit.waiting import Failed, until
 from muster_protocol.control.programs import DataRow, HostDataRow
 from muster_protocol.errors import LocalError
-from testkit.hosts import LanHost
 
 NAME: Final = "large"
 STEP_TIMEOUT_S: Final = 600.0
@@ -47,12 +39,6 @@ wait
 date +%s.%N | tee ended > "$0/ended"
 """
 """The program notes its first and its last moment. Its last write to the volume is not synced."""
-
-IN_GROUP: Final = """
-mount -t cgroup2 none /sys/fs/cgroup
-echo $$ > /sys/fs/cgroup/$0/cgroup.procs
-exec "$@"
-"""
 
 
 def output_of(*argv: str | Path) -> str:
@@ -77,7 +63,7 @@ class Database:
 
     def await_ready(self) -> None:
         argv = self._argv("pg_isready", "--quiet", "--dbname")
-        wait_for(lambda: subprocess.call(argv) == 0, STEP_TIMEOUT_S, "PostgreSQL does not start")
+        until(lambda: subprocess.call(argv) == 0, "PostgreSQL does not start", STEP_TIMEOUT_S)
 
     def fill(self, scale: int) -> None:
         self.await_ready()
@@ -133,30 +119,21 @@ def plain_database(directory: Path) -> Iterator[Database]:
 class Hosts:
     """`active` runs the program, and `standby` has the replica."""
 
-    def __init__(self, cluster: LocalCluster, network: Lan, stack: contextlib.ExitStack) -> None:
-        self.active, self.standby, self._voter = cluster.nodes
-        self.database = Database(cluster.directory / "socket")
-        self._hosts = {node: LanHost(network, node) for node in cluster.nodes}
-        self._stack = stack
-
-    def boot(self, node: LocalNode) -> None:
-        group = self._stack.enter_context(delegated())
-        self._stack.callback(node.kill_host)  # its mounts end with its last process
-        self._hosts[node].reconnect()
-        node.start()
-        node.start_keeper()
-        if node is not self._voter:
-            prefix = *node.prefix, "sh", "-ec", IN_GROUP, group.name
-            node.worker = launch(WORKER, node.config_path, environ=UNDER_SYSTEMD, prefix=prefix)
-
-    def muster(self, *arguments: str) -> None:
-        command = Path(sys.executable).with_name("muster")
-        output_of(command, "--socket", self._voter.socket, *arguments)
+    def __init__(self, lab: Lab) -> None:
+        cluster = lab.namespaces(boots=False)
+        self.active, self.standby, self._voter = cluster
+        self.database = Database(lab.work / "socket")
+        self._voter.services = [Service.DAEMON, Service.KEEPER]
+        for host in cluster:
+            # The hosts share /run, so their images cannot be mounted there.
+            host.configure("worker", data_below="/srv")
+            host.boot()
+        cluster.await_healthy()
 
     def run(self, *options: str) -> None:
         volume = "--data", f"/{NAME}", "--data-engine", "btrfs", *options
         program = "--name", NAME, "--user", "postgres", "--", *self.database.command
-        self.muster("run", *volume, *program)
+        self._voter.run(shlex.join(["muster", "run", *volume, *program]))
         self.database.await_ready()
         if self.row().node != self.active.name:
             self._swap()
@@ -167,13 +144,10 @@ class Hosts:
     @property
     def volume(self) -> Path:
         """The program's directory, as this process sees it."""
-        assert self.active.worker is not None
-        return Path(f"/proc/{self.active.worker.pid}/root{self.active.directory}/data/{NAME}")
+        return self.active.path(f"/srv/{NAME}")
 
     def row(self) -> DataRow:
-        with self._voter.client() as client:
-            row: DataRow = client.call("programs.data", name=NAME).programs[0]
-        return row
+        return self._voter.call("programs.data", name=NAME).programs[0]
 
     def replica(self, row: DataRow) -> HostDataRow:
         name = self.standby.name
@@ -189,17 +163,17 @@ class Hosts:
             return replica.wall > now and replica.verified > 0
 
         try:
-            wait_for(is_current, STEP_TIMEOUT_S, "the replica does not catch up")
-        except OutOfTime as error:
+            until(is_current, "the replica does not catch up", STEP_TIMEOUT_S)
+        except Failed as error:
             raise LocalError(f"{error}: {self.row()}") from error
 
     def move(self) -> None:
-        with self._changing_hosts(), self._voter.client() as client:
-            client.call("programs.move", name=NAME, to=self.standby.name)
+        with self._changing_hosts():
+            self._voter.call("programs.move", name=NAME, to=self.standby.name)
 
     def fail_over(self) -> None:
         with self._changing_hosts():
-            self._hosts[self.active].cut_power()
+            self.active.cut_power()
             (self.database.directory / ".s.PGSQL.5432.lock").unlink()  # a reboot would clear it
 
     @contextlib.contextmanager
@@ -207,25 +181,14 @@ class Hosts:
         started = self.database.directory / "started"
         started.unlink()
         yield
-        wait_for(started.exists, STEP_TIMEOUT_S, "the program does not start again")
+        until(started.exists, "the program does not start again", STEP_TIMEOUT_S)
         self.database.await_ready()
         self._swap()
         if self.row().node != self.active.name:
             raise LocalError(f"the program has not moved to {self.active.name}")
 
 
-def received_bytes(node: LocalNode) -> int:
+def received_bytes(host: NamespaceHost) -> int:
     """All that has arrived from the network, with headers and the cluster's own traffic."""
-    rows = map(str.split, Path(f"/proc/{node.pid}/net/dev").read_text().splitlines()[2:])
+    rows = map(str.split, Path(f"/proc/{host.node.pid}/net/dev").read_text().splitlines()[2:])
     return sum(int(row[1]) for row in rows if row[0] != "lo:")
-
-
-@contextlib.contextmanager
-def volume_hosts(directory: Path) -> Iterator[Hosts]:
-    with lan(f"large-{os.getpid()}", 3) as network, contextlib.ExitStack() as stack:
-        cluster = nodes_on(network, directory, {"worker": {"users": ["postgres", "root"]}})
-        hosts = Hosts(cluster, network, stack)
-        for node in cluster.nodes:
-            hosts.boot(node)
-        cluster.wait_for_leader()
-        yield hosts

@@ -1,8 +1,5 @@
-"""The faults of the harnesses' hosts, as other processes and other hosts see them."""
+"""The faults of the kit's hosts, as other processes and other hosts see them."""
 
-from __future__ import annotations
-
-import contextlib
 import os
 import shutil
 import signal
@@ -13,21 +10,14 @@ from pathlib import Path
 
 import pytest
 
+from hostkit import faults
 from hostkit.disks import Disk
-from hostkit.network import can_make_namespaces, lan
-from muster.node.commands.local_cluster import LocalCluster, wait_for
+from hostkit.host import Service
+from hostkit.waiting import until
 from muster_protocol.errors import LocalError
 from testkit.daemons import IN_TIME_S, get, put
-from testkit.hosts import LanHost
 
-pytestmark = [
-    pytest.mark.integration,
-    pytest.mark.root,
-    pytest.mark.skipif(
-        not (can_make_namespaces() and shutil.which("mkfs.ext4")),
-        reason="needs root, network namespaces and e2fsprogs",
-    ),
-]
+pytestmark = [pytest.mark.integration, pytest.mark.root]
 
 DISK_BYTES = 400 * 2**20
 SILENCE_S = 0.5
@@ -44,19 +34,15 @@ input()
 
 
 @pytest.fixture
-def host(tmp_path):
-    """A host whose state is on a disk of its own. It is off. The second one is a client."""
-    with lan(f"faults-{os.getpid()}", 2) as network:
-        (node,) = LocalCluster(tmp_path, 1, network=network.network).nodes
-        node.prefix = network.prefix(1)
-        disk = Disk(node.directory / "state", DISK_BYTES, image=tmp_path / "image")
-        with contextlib.closing(LanHost(network, node, disk)) as made:
-            yield made
+def host(lab):
+    """A host with a disk of its own. It runs no service."""
+    (host,) = lab.namespaces(1, disk_bytes=DISK_BYTES, services=(), boots=False)
+    host.boot()
+    return host
 
 
 def connect(host, timeout_s=IN_TIME_S):
-    with host.lan.at(2):
-        return socket.create_connection((host.node.host, host.node.cluster.port), timeout_s)
+    return socket.create_connection((host.address, host.node.cluster.port), timeout_s)
 
 
 def writer(directory):
@@ -72,7 +58,8 @@ def waiting_writer(directory):
 
 
 def test_a_power_cut_closes_no_connection_and_keeps_only_what_was_synced(host):
-    host.boot()
+    host.start(Service.DAEMON)
+    host.start(Service.WORKER)
     node = host.node.cluster.wait_for_leader()
     put(node, "synced")
     unsynced = host.disk.path / "unsynced"
@@ -85,12 +72,13 @@ def test_a_power_cut_closes_no_connection_and_keeps_only_what_was_synced(host):
     assert node.process.poll() == node.worker.poll() == -signal.SIGKILL
     assert not unsynced.exists() or unsynced.read_text() != "lost"
     host.boot()
+    host.start(Service.DAEMON)
     assert get(node.cluster.wait_for_leader(), "synced") == b"synced"
     connect(host).close()
 
 
 def test_an_isolated_host_is_silent_until_it_is_reconnected(host):
-    with host.network(), socket.create_server((host.node.host, host.node.cluster.port)):
+    with host.network(), socket.create_server((host.address, host.node.cluster.port)):
         connect(host).close()
         host.isolate()
         with pytest.raises(TimeoutError):
@@ -100,33 +88,35 @@ def test_an_isolated_host_is_silent_until_it_is_reconnected(host):
 
 
 def test_a_full_disk_refuses_writes_until_it_is_freed(host):
-    host.fill_disk(leave_bytes=2**20)
+    host.disk.fill(leave_bytes=2**20)
     assert 2**19 < shutil.disk_usage(host.disk.path).free <= 2**20
-    host.fill_disk()
+    host.disk.fill()
     assert writer(host.disk.path).wait(IN_TIME_S) == 1
-    host.free_disk()
+    host.disk.free()
     assert writer(host.disk.path).wait(IN_TIME_S) == 0
 
 
-@pytest.mark.parametrize(("end", "code"), [("release_disk", 0), ("cut_power", 1)])
+@pytest.mark.parametrize(
+    ("end", "code"), [(lambda x: x.disk.release(), 0), (lambda x: x.cut_power(), 1)]
+)
 def test_a_stalled_disk_holds_its_writers_and_no_others(host, tmp_path, end, code):
-    host.stall_disk()
+    host.disk.stall()
     waiting = waiting_writer(host.disk.path)
     assert writer(tmp_path).wait(IN_TIME_S) == 0
     with pytest.raises(LocalError, match="release it first"):
-        host.fill_disk()
-    getattr(host, end)()
+        host.disk.fill()
+    end(host)
     assert waiting.wait(IN_TIME_S) == code
     assert writer(host.disk.path).wait(IN_TIME_S) == 0
 
 
 def test_a_host_can_be_closed_while_it_waits_for_its_disk(host):
-    host.stall_disk()
+    host.disk.stall()
     host.node.process = waiting_writer(host.disk.path)
     host.close()
     assert not host.node.is_running
     devices = ["losetup", "--associated", host.disk.image]
-    wait_for(lambda: not subprocess.check_output(devices), IN_TIME_S, "its loop device stays")
+    until(lambda: not subprocess.check_output(devices), "its loop device stays", IN_TIME_S)
 
 
 def test_a_stall_ends_at_its_time_limit(host):
@@ -134,6 +124,7 @@ def test_a_stall_ends_at_its_time_limit(host):
     assert writer(host.disk.path).wait(IN_TIME_S) == 0
 
 
+@pytest.mark.usefixtures("lab")  # it skips the test on a machine that cannot mount
 def test_a_stall_ends_when_its_test_is_killed(tmp_path):
     with subprocess.Popen(
         ["unshare", "--mount", sys.executable, "-c", STALLS, tmp_path],
@@ -148,12 +139,14 @@ def test_a_stall_ends_when_its_test_is_killed(tmp_path):
     assert waiting.wait(IN_TIME_S) == 0
 
 
-@pytest.mark.parametrize("fault", ["stall_disk", "fill_disk", "cut_power"])
+@pytest.mark.parametrize(
+    "fault", [faults.STALLED_DISK, faults.FULL_DISK, faults.POWER_CUT], ids=str
+)
 def test_a_fault_refuses_another_file_system_at_the_path_of_the_disk(host, tmp_path, fault):
     other = Disk(host.disk.path, DISK_BYTES, image=tmp_path / "other")
     try:
         with pytest.raises(LocalError, match="not the test's own"):
-            getattr(host, fault)()
+            fault.begin(host)
         assert writer(other.path).wait(IN_TIME_S) == 0
     finally:
         other.close()
