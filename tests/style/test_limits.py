@@ -286,6 +286,8 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
             daemon("scheduler.commands.progress:WORK_TIMEOUT_S")],
         "a command waits while nothing is under way": [
             daemon("scheduler.commands.waiting:STALL_TIMEOUT_S")],
+        "starting hosts delay the verdict on a version that all other hosts refuse": [
+            protocol("scheduler.trials:NO_HOST_TIMEOUT_S")],
         "a command waits for a host that is starting": [
             protocol("scheduler.starting_hosts:HOST_START_TIMEOUT_S"),
             daemon("scheduler.worker_link:WORKER_MISSING_AFTER_S")],

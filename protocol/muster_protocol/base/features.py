@@ -107,6 +107,7 @@ JOB_SUCCESSES = Feature("the last success of a job is remembered after a failed 
 AWAITED_MIGRATIONS = Feature("the wait for a migration that a release drops", worker_version=8)
 ABANDONED_CLAIMS = Feature("a wait for a lock ends with its HTTP request", control_minor=8)
 STAGED_IMPORTS = Feature("an interrupted `muster state import` leaves large agents whole", 8)
+STARTING_HOSTS = Feature("commands and trials wait for hosts that are starting", 8)
 
 STOP_REQUESTS = Feature("asking the leader whether a node may stop", peer_version=1)
 CANCELLED_CALLS = Feature("`CancelCall`", peer_version=3)

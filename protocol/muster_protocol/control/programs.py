@@ -779,7 +779,8 @@ class ChoiceRow(Result, frozen=True, kw_only=True):
 class ExplainResult(Result, frozen=True, kw_only=True):
     """`choices`: all hosts, the best first. `note`: why no host can run the program, or only one
     although another one should be able to replace it; "" if there is nothing to say. `is_refused`:
-    all hosts have said that they cannot run it. `failover`: of the hosts that run it, by name."""
+    all hosts have said that they cannot run it, besides those that are starting. `failover`: of the
+    hosts that run it, by name."""
 
     schema: str = "muster.explain/1"
     program: ProgramRow

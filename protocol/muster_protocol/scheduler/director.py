@@ -88,7 +88,7 @@ class Director:
         self._withdrawals = Withdrawals()
         self._survey = Survey(self.worker_sessions, strategy)
         self._returning = ReturningHosts(self._survey, now=now)
-        self._starting = StartingHosts(self._survey, members)
+        self._starting = StartingHosts(self._survey, members, self._trials.cluster_version)
         self._replicas = Replicas(self.worker_sessions, self._returning, boot_s=boot_s)
         self._evictions = Evictions(self._survey)
         self._former = FormerCluster(self._trials.cluster_version, now=now)

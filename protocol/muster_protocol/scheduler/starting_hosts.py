@@ -3,7 +3,7 @@
 A refusal by all other hosts is only temporary while such a host may run the program. No host says
 whether it will ever get a worker, so the leader expects one for a limited time: after the host's
 daemon has appeared, and after its last worker has ended. This delays only verdicts, never a start
-or a failover.
+or a failover. A drained host is not expected, because it would take nothing.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import math
 from collections.abc import Callable, Iterable
 from typing import Final
 
+from muster_protocol.base import features
 from muster_protocol.base.wire.membership import MemberState
 from muster_protocol.membership.member import MemberView
 from muster_protocol.scheduler.stored import StoredPrograms
@@ -28,9 +29,15 @@ HOST_START_TIMEOUT_S: Final = 60.0
 class StartingHosts:
     """What one leader knows about them, in one term."""
 
-    def __init__(self, survey: Survey, members: Callable[[], Iterable[MemberView]]) -> None:
+    def __init__(
+        self,
+        survey: Survey,
+        members: Callable[[], Iterable[MemberView]],
+        cluster_version: Callable[[], int],
+    ) -> None:
         self._survey = survey
         self._members = members
+        self._cluster_version = cluster_version
         self._had_worker_at: dict[NodeId, float] = {}
 
     def find(self, stored: StoredPrograms, *, now: float) -> tuple[str, ...]:
@@ -40,7 +47,11 @@ class StartingHosts:
         workers = reported if stored.is_held else self._survey.open_workers(stored)
         present = {worker.node: now for worker in workers.values()}
         self._had_worker_at |= present
-        absent = (member for member in self._members() if member.id not in present)
+        if not features.STARTING_HOSTS.in_cluster(self._cluster_version()):
+            return ()
+        # Only its worker can tell whether a drain until the next boot has ended.
+        drained = {node for node, drain in stored.drains.items() if not drain.record.boot}
+        absent = (x for x in self._members() if x.id not in present and x.id not in drained)
         return tuple(sorted(member.name for member in absent if self._is_starting(member, now)))
 
     def _is_starting(self, member: MemberView, now: float) -> bool:

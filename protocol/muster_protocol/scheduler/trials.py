@@ -11,8 +11,8 @@ A trial passes when each instance on a responsive host is healthy. It fails when
 - no other host can keep the snapshot for its rollback.
 
 An instance that was interrupted has not failed, so a host that dies is no verdict. Nor is the
-lack of a host, while one that may run the version is starting. The deadline counts by the age that
-a worker reports, so a new leader does not prolong it.
+lack of a host, while one that may run the version is starting, up to `NO_HOST_TIMEOUT_S`. The
+deadline counts by the age that a worker reports, so a new leader does not prolong it.
 """
 
 from __future__ import annotations
@@ -74,6 +74,10 @@ from muster_protocol.types import NodeId
 
 REFUSAL_TIMEOUT_S: Final = 3.0
 """How long the hosts refuse a version until it has failed. Not all answer at the same time."""
+
+NO_HOST_TIMEOUT_S: Final = 90.0
+"""How long starting hosts may delay a verdict in all. A host without a worker counts as starting
+again whenever it has refuted a suspicion, which a bad link repeats for ever."""
 
 NO_CUSTODIAN_TIMEOUT_S: Final = 15.0
 """How long a rollout waits for a host that could keep its snapshot. The leader takes 10 s to notice
@@ -156,9 +160,7 @@ class Trials:
     ) -> Failure | None:
         """Why a trial has failed by now. `obstacles`: those of the previous decision."""
         now = trial.decision.now
-        for failure, timeout_s in trial.failures():
-            if code_of(failure.reason) is Code.NO_HOST and awaited_hosts(trial.program, starting):
-                continue
+        for failure, timeout_s in _with_starting_hosts(trial, starting):
             key = trial.name, trial.rollout.version, timeout_s
             self._obstacles[key] = obstacles.get(key, now)
             if now - self._obstacles[key] >= timeout_s:
@@ -192,6 +194,18 @@ class Trials:
             return ""
         has_saved = self._has_saved(trial.name, code.identity)
         return "the new version has saved a state" if has_saved else ""
+
+
+def _with_starting_hosts(
+    trial: _Trial, starting: Collection[str]
+) -> Iterator[tuple[Failure, float]]:
+    """A trial's `failures`. The lack of a host gets more time while one of these may end it."""
+    for failure, timeout_s in trial.failures():
+        if code_of(failure.reason) is Code.NO_HOST:
+            yield failure, NO_HOST_TIMEOUT_S
+            if awaited_hosts(trial.program, starting):
+                continue
+        yield failure, timeout_s
 
 
 def rollouts_of(stored: StoredPrograms) -> dict[str, Rollout]:

@@ -312,7 +312,7 @@ def _until_checked(context: Context, name: str, pending: Collection[Code]) -> Ex
 def _checks_under_way(
     name: str, result: ExplainResult, pending: Collection[Code]
 ) -> list[Activity]:
-    is_running = any(instance.node for instance in result.program.copies)
+    is_running = not result.is_refused and any(each.node for each in result.program.copies)
     has_host = is_running or not all(choice.why_not for choice in result.choices)
     current = []
     for choice in sorted(result.choices, key=lambda choice: choice.name):
@@ -355,11 +355,14 @@ def until_ended(
         if states <= {"waiting"}:
             is_hopeless = instances and all(is_refused(*each) for each in instances)
             return "refused" if is_hopeless else "quiet"
-        return "done" if states <= {"done", "failed"} else "busy"
+        if not states <= {"done", "failed"}:
+            return "busy"
+        return "quiet" if awaited_everywhere(result, result.programs) else "done"
 
     result, has_ended = until(context, classify, name, meanwhile)
     if not has_ended:
-        raise stalled(activities(instances_of(result))) or waits(name, result.programs)
+        current = activities(instances_of(result)) + awaited_everywhere(result, result.programs)
+        raise stalled(current) or waits(name, result.programs)
     return result
 
 

@@ -173,8 +173,13 @@ class ProgramRows:
         fitting = [choice for choice in choices if not choice.why_not or choice.node in holders]
         others = [choice for choice in choices if choice not in fitting]
         is_known = all(is_refusal(choice.why_not) for choice in others)
+        # Commands of earlier releases would take the lack of a refusal for a host's consent.
+        is_refused = not fitting and all(
+            is_refusal(each.why_not) or code_of(each.why_not) is Code.HOST_STARTING
+            for each in others
+        )
         note: Reason = ""
-        if is_known and not fitting:
+        if is_refused:
             note = with_text(say(Code.NO_HOST), f"no host can run it ({reasons(others)})")
         elif is_known and others and len(fitting) == 1 and may_move(program):
             text = f"no host but {fitting[0].name} can run it ({reasons(others)})"
@@ -193,7 +198,7 @@ class ProgramRows:
             ],
             note=str(note),
             cause=cause_of(note),
-            is_refused=is_known and not fitting,
+            is_refused=is_refused,
             failover={
                 self._name(host.node): FailoverRow.of(host.failover, self._terms.get(host.node))
                 for host in self._overview.hosts

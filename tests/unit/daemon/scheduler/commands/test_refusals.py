@@ -3,6 +3,7 @@ workers are the real ones."""
 
 from __future__ import annotations
 
+import json
 from types import SimpleNamespace
 
 import pytest
@@ -39,6 +40,12 @@ class Site:
         for host in hosts if worker_after_s else ():
             self.heap.at(worker_after_s, self.cluster.start_worker, host)
 
+    def flap(self):
+        """From now on, the booted hosts refute a suspicion twice a minute."""
+        for member in self.cluster.gossip:
+            member.since = self.heap.now * self.cluster.leader.rate
+        self.heap.at(30.0, self.flap)
+
     def member(self, host, *, since):
         name = self.cluster.names[host.node]
         since *= self.cluster.leader.rate
@@ -66,6 +73,7 @@ def site(daemon, monkeypatch):
         ((2,), ("--everywhere", "--", "serve")),
         ((2,), ("--once", "--on", "h2", "--", "exit", "0", "1")),
         ((2,), ("--cron", "@daily", *ONLY_H2)),
+        ((2,), ("--everywhere", "--once", "--", "exit", "0", "1")),
         ((0, 1, 2), ("--", "serve")),
         ((0, 1, 2), ("--everywhere", "--", "serve")),
         ((0, 1, 2), ("--everywhere", "--once", "--", "exit", "0", "1")),
@@ -119,6 +127,48 @@ def test_a_permanent_refusal_ends_the_command_promptly(site, options, member):
     outcome, took_s = site.muster("run", "--name", "web", *options, "--", "missing")
     assert (outcome.code, took_s < 5.0) == (1, True)
     assert AWAITS_H2 not in outcome.stderr
+
+
+@pytest.mark.parametrize(
+    ("options", "code"), [(("--", "missing"), 1), (("--everywhere", "--", "serve"), 0)]
+)
+def test_a_drained_host_is_not_awaited(site, options, code):
+    site.muster("drain", "h2")
+    site.boot(2)
+    outcome, took_s = site.muster("run", "--name", "web", *options)
+    assert (outcome.code, took_s < 5.0) == (code, True), outcome.stderr
+
+
+def test_a_host_is_awaited_if_its_drain_ends_with_the_boot(site):
+    assert site.muster("drain", "h2", "--until-boot")[0].code == 0
+    site.boot(2)
+    assert json.loads(site.muster("ps", "--json")[0].out)["starting_hosts"] == ["h2"]
+
+
+def test_no_host_counts_as_starting_while_an_earlier_release_may_be_a_member(site):
+    site.cluster.registry.version = 7
+    site.boot(2)
+    outcome, took_s = site.muster("run", "--name", "web", "--", "missing")
+    assert (outcome.code, took_s < 5.0) == (1, True)
+    assert json.loads(site.muster("ps", "--json")[0].out)["starting_hosts"] == []
+
+
+def test_a_host_that_appears_again_and_again_prevents_no_rollback(site):
+    run = "run", "--name", "web", "--replace", "--on-failure", "rollback", "--"
+    site.muster(*run, "serve")
+    site.boot(2)
+    site.flap()
+    outcome, _ = site.muster(*run, "missing")
+    assert (outcome.code, "was rolled back" in outcome.stderr) == (1, True), outcome.stderr
+
+
+@pytest.mark.slow
+def test_a_starting_host_does_not_make_a_refused_schedule_look_accepted(site):
+    """Commands of earlier releases ask only once, and go by `is_refused`."""
+    site.boot(2)
+    site.flap()
+    assert site.muster("run", "--name", "job", "--cron", "@daily", "--", "missing")[0].code == 1
+    assert json.loads(site.muster("explain", "job", "--json")[0].out)["is_refused"]
 
 
 def test_a_crash_is_reported_without_waiting_for_a_host_that_is_starting(site):
