@@ -1,4 +1,4 @@
-"""The program on the hosts: `writer.py ADDRESS PORT` stores what the ledger there sends.
+"""The program on the hosts: `writer.py ADDRESS PORT` stores what the client there sends.
 
 Each write goes into an SQLite database and into a plain file, and is acknowledged when both are
 synced. At its start, the program reports what its volume holds. Each message is a line of JSON.
@@ -66,11 +66,11 @@ def main(address: str, port: str) -> None:
     os.chdir(os.environ["MUSTER_DATA"])
     database = open_database("database")
     found = inventory(database)
-    with socket.create_connection((address, int(port))) as ledger:
-        ledger.sendall(f"{json.dumps(found)}\n".encode())
-        for number, body in map(json.loads, ledger.makefile()):
+    with socket.create_connection((address, int(port))) as client:
+        client.sendall(f"{json.dumps(found)}\n".encode())
+        for number, body in map(json.loads, client.makefile()):
             store(database, number, bytes.fromhex(body))
-            ledger.sendall(b"%d\n" % number)
+            client.sendall(b"%d\n" % number)
 
 
 if __name__ == "__main__":
