@@ -57,13 +57,16 @@ stop-after = "20s"
 def parts_on(host):
     """The members and the address, as far as this host's kernel has them."""
     found = {"address"} if host.has_address(ADDRESS) else set()
-    for process in host.path("/proc").glob("[0-9]*"):
+    processes = []
+    with contextlib.suppress(OSError):  # the host has lost its power
+        processes = list(host.path("/proc").glob("[0-9]*"))
+        if f" {PLACE} " in host.read("/proc/1/mountinfo"):
+            found.add("mount")
+    for process in processes:
         with contextlib.suppress(OSError):  # it has ended
             _, name, state, *_ = (process / "stat").read_text().split()
             if name in ("(nginx)", "(redis-server)") and state != "Z":
                 found.add(name.strip("()"))
-            if process.name == "1" and f" {PLACE} " in (process / "mountinfo").read_text():
-                found.add("mount")
     return found
 
 
