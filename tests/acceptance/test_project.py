@@ -145,7 +145,7 @@ def test_a_bad_release_is_rolled_back_with_its_data(project):
     assert "rolled back" in output
 
 
-def test_without_the_laptop_it_survives_pruning_a_failover_and_the_loss_of_all_hosts(project):
+def test_without_the_laptop_it_survives_pruning_and_a_failover(project):
     cluster, holder = project.cluster, project.holder()
     spares = cluster.without(holder)
     project.laptop.power_off()
@@ -167,9 +167,17 @@ def test_without_the_laptop_it_survives_pruning_a_failover_and_the_loss_of_all_h
         project.await_site()
         with project.serving(project.release):
             pass
+
+
+@pytest.mark.soak  # `test_restore.py` restores a stack, too
+def test_a_backup_brings_it_to_new_hosts_with_its_images(project):
+    cluster = project.cluster
+    cluster.await_healthy()
+    cluster.run("muster data sync orders")
+    with faults.POWER_CUT(project.holder()):
+        project.await_site()
         cluster.run("muster data sync orders")
         cluster.run(f"muster backup /shared/vault && cp -p {SECRET} /shared/secret")
-
     each(cluster, lambda host: host.lose_disks())
     each(cluster, lambda host: host.boot())
     options = f"{WORKER} --secret-file /shared/secret"
