@@ -85,6 +85,7 @@ class Host(abc.ABC):
         last, because their end would unmount and sync the images of volumes.
         """
         LOG.info("%s loses its power", self.name)
+        assert self.is_up, f"{self.name} is off already"
         images = [disk for disk in self.disks if disk.image]
         with self.frozen():
             for disk in images:
@@ -97,7 +98,8 @@ class Host(abc.ABC):
 
     def lose_disks(self) -> None:
         """Cut the power, and replace the host by a new one with the same name and address."""
-        self.cut_power()
+        if self.is_up:
+            self.cut_power()
         for disk in self.disks:
             disk.erase()
         self._mount()
