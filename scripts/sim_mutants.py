@@ -62,7 +62,8 @@ def run_python(tree: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     done = subprocess.run(
         [sys.executable, *arguments],
         cwd=tree,
-        env={**os.environ, "PYTHONPATH": path},
+        # A test that finds the defect is no failure of the check that runs this script.
+        env={**os.environ, "PYTHONPATH": path, "FAILED_TESTS": ""},
         capture_output=True,
         text=True,
         check=False,

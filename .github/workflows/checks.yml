@@ -65,7 +65,7 @@ jobs:
         with:
           name: logs-${{ matrix.job }}-${{ github.run_attempt }}
           path: |
-            .checks
+            .git/checks
             build/checks
             nemesis.*
           include-hidden-files: true

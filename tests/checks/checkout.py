@@ -26,8 +26,9 @@ class Checkout:
         return self._git("rev-parse", "HEAD^{tree}")[:12]
 
     def results(self) -> Path:
-        """The folder for the results of checks. All worktrees of a clone share it."""
-        return (self.root / self._git("rev-parse", "--git-common-dir")).resolve().parent / ".checks"
+        """The folder for the results of checks. All worktrees of a clone share it, and `git clean`
+        leaves it alone."""
+        return (self.root / self._git("rev-parse", "--git-common-dir")).resolve() / "checks"
 
     def settlements(self) -> dict[str, str]:
         """The failed attempts that HEAD's history has settled, each with its commit's subject."""

@@ -11,6 +11,7 @@ import contextlib
 import enum
 import fcntl
 import json
+import os
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -45,7 +46,10 @@ class Attempt(NamedTuple):
         return self.outcome in (Outcome.FAILED, Outcome.TIMED_OUT)
 
     def save(self) -> None:
-        (self.folder / "new").write_text(json.dumps([self.outcome, self.took_s]))
+        with (self.folder / "new").open("w") as file:
+            json.dump([self.outcome, self.took_s], file)
+            file.flush()
+            os.fsync(file.fileno())
         (self.folder / "new").replace(self.folder / "result.json")
 
 
@@ -104,7 +108,7 @@ class Folder:
                 yield lock.fileno()
 
     def attempts(self, name: str) -> list[Attempt]:
-        folders = sorted(self.path.glob(f"{name}.*"), key=lambda path: int(path.suffix[1:]))
+        folders = sorted(self.path.glob(f"{name}.*[0-9]"), key=lambda path: int(path.suffix[1:]))
         return list(map(_load, folders))
 
     def next_attempt(self, name: str) -> Path:
@@ -114,5 +118,5 @@ class Folder:
 
     def all_failures(self) -> list[Attempt]:
         """The failed attempts on all trees. A new commit does not make them go away."""
-        attempts = map(_load, sorted(self.path.parent.glob("*/[!.]*")))
+        attempts = map(_load, sorted(self.path.parent.glob("*/[!.]*.*[0-9]")))
         return [attempt for attempt in attempts if attempt.has_failed]

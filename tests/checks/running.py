@@ -25,6 +25,16 @@ TIMEOUT_S: Final = 4 * 3600.0
 CLEANUP_TIMEOUT_S: Final = 120.0
 """An interrupted check has hosts to stop, and disks to unmount."""
 
+NOTE_FAILURE: Final = """
+trap : INT
+"$@" && exit
+code=$?
+case $code in 129 | 143) ;; *) echo "exit code $code" >>"$FAILED_TESTS" ;; esac
+exit $code
+"""
+"""The check outlives a killed runner, so it notes its own failure. SIGHUP and SIGTERM are none: a
+shutdown sends them to all processes, in any order."""
+
 LANES: Final = 2
 FAILURE_LINES: Final = 150
 
@@ -52,7 +62,8 @@ class Running:
         with (folder / "log").open("w") as log:
             print(check.command, file=log, flush=True)
             self._process = subprocess.Popen(
-                check.argv, cwd=root, env=inherited | ours, stdin=subprocess.DEVNULL, stdout=log,
+                ("sh", "-c", NOTE_FAILURE, "sh", *check.argv),
+                cwd=root, env=inherited | ours, stdin=subprocess.DEVNULL, stdout=log,
                 stderr=log, pass_fds=[claim], start_new_session=True,
                 preexec_fn=_yield_processors if check.load is Load.BACKGROUND else None,
             )  # fmt: skip
@@ -64,10 +75,13 @@ class Running:
 
     def outcome(self) -> Outcome:
         """Its outcome if it were stopped now."""
-        if (code := self._process.poll()) is not None:
-            return Outcome.FAILED if code else Outcome.PASSED
+        code = self._process.poll()
         if (self.folder / FAILED_TESTS).exists():
             return Outcome.FAILED
+        if code in (-signal.SIGHUP, -signal.SIGTERM, 128 + signal.SIGHUP, 128 + signal.SIGTERM):
+            return Outcome.INTERRUPTED
+        if code is not None:
+            return Outcome.FAILED if code else Outcome.PASSED
         return Outcome.TIMED_OUT if self.is_overdue() else Outcome.INTERRUPTED
 
     def is_overdue(self) -> bool:

@@ -6,6 +6,7 @@ import fcntl
 import hashlib
 import os
 import shutil
+import subprocess
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -35,6 +36,7 @@ def cached(kind: str, recipe: object, make: Callable[[Path], object]) -> Path:
             partial.mkdir()
             with sandbox.online():
                 make(partial)
+            subprocess.run(["sync", "--file-system", partial], check=True)
             partial.rename(entry)
     return entry
 

@@ -244,7 +244,9 @@ class Host(abc.ABC):
     def write(self, path: str, text: str, mode: int = 0o644) -> None:
         """Write a file so that it survives a power cut."""
         place = self.path(path)
-        assert not place.is_symlink(), f"{path} may lead out of {self.name}: name the file itself"
+        for part in map(self.path, map(str, (path, *Path(path).parents[:-1]))):
+            leads_out = part.is_symlink() and part.readlink().is_absolute()
+            assert not leads_out, f"{part} leads out of {self.name}: name the file itself"
         place.parent.mkdir(parents=True, exist_ok=True)
         place.write_text(text)
         place.chmod(mode)

@@ -1,12 +1,13 @@
 """Run a program in namespaces for mounts and processes, and remove all that it leaves.
 
 The hosts' processes, mounts and networks end with these namespaces, even if the program is killed.
-Only stalled disks, control groups and files remain, and this process removes those.
+Only stalled disks, control groups and files remain, and this process or the next one removes those.
 """
 
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import os
 import shutil
 import signal
@@ -22,6 +23,7 @@ from hostkit.disks import releasing
 from hostkit.network import in_network
 
 VARIABLE: Final = "HOSTKIT_SANDBOX"
+LOCK: Final = "sandbox.lock"
 UNSHARE: Final = ("unshare", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc")
 
 INIT: Final = """
@@ -58,17 +60,35 @@ def online() -> contextlib.AbstractContextManager[None]:
 def run(argv: Sequence[str]) -> int:
     """Returns the exit code. Ctrl-C reaches the program by itself, and SIGTERM kills it."""
     with contextlib.ExitStack() as stack:
+        _remove_abandoned()
         work = Path(tempfile.mkdtemp(prefix="muster-", dir=TOP))
         work.chmod(0o755)
-        stack.callback(shutil.rmtree, work)
-        stack.callback(control_groups.remove_all, work.name)
+        fcntl.flock(stack.enter_context((work / "new").open("w")), fcntl.LOCK_EX)
+        (work / "new").rename(work / LOCK)
+        stack.callback(_remove, work)
         stack.enter_context(releasing(work))
         command = [*UNSHARE, "sh", "-ec", INIT, "sh", *argv]
         inside = subprocess.Popen(command, env={**os.environ, VARIABLE: str(work)})
         signal.signal(signal.SIGINT, lambda *_: None)
         signal.signal(signal.SIGTERM, lambda *_: inside.kill())
+        if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # as under nohup
+            signal.signal(signal.SIGHUP, lambda *_: inside.kill())
         code = inside.wait()
     return code if code >= 0 else 128 + signal.SIGTERM
+
+
+def _remove(work: Path) -> None:
+    control_groups.remove_all(work.name)
+    shutil.rmtree(work)
+
+
+def _remove_abandoned() -> None:
+    """Remove the sandboxes whose `run` was killed."""
+    for path in TOP.glob(f"muster-*/{LOCK}"):
+        with contextlib.suppress(BlockingIOError, FileNotFoundError), path.open() as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            if os.fstat(lock.fileno()).st_uid == 0:
+                _remove(path.parent)
 
 
 def enter() -> None:

@@ -157,7 +157,7 @@ def checkout(tmp_path):
         pytest.skip("needs git")
     made = Checkout(tmp_path / "clone")
     made.root.mkdir()
-    commit(made, "git init -q && echo .checks >.git/info/exclude && echo 1 >first")
+    commit(made, "git init -q && echo 1 >first")
     return made
 
 
@@ -233,6 +233,17 @@ def test_a_failure_counts_although_it_has_left_a_file(checkout, monkeypatch):
     check = Check("a", (sys.executable, "-c", "open('core', 'w'); assert False"))
     assert not run_remaining([check], checkout)
     assert outcomes(checkout, "a") == ["FAILED"]
+
+
+def test_a_failed_test_counts_although_its_check_ends_well_and_git_cleans_up(checkout):
+    assert not run_remaining([shell("a", "touch $FAILED_TESTS")], checkout)
+    commit(checkout, "git clean -fdx")
+    assert outcomes(checkout, "a") == ["FAILED"]
+
+
+def test_a_check_that_a_shutdown_ends_has_not_failed(checkout):
+    assert not run_remaining([shell("a", "kill -TERM 0")], checkout)
+    assert outcomes(checkout, "a") == ["interrupted"]
 
 
 def test_a_check_that_hangs_has_failed(checkout, monkeypatch):
