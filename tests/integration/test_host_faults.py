@@ -78,7 +78,9 @@ def test_a_power_cut_closes_no_connection_and_keeps_only_what_was_synced(host):
 
 
 def test_an_isolated_host_is_silent_until_it_is_reconnected(host):
-    with host.network(), socket.create_server((host.address, host.node.cluster.port)):
+    with host.network():
+        server = socket.create_server((host.address, host.node.cluster.port))
+    with server:
         connect(host).close()
         host.isolate()
         with pytest.raises(TimeoutError):
