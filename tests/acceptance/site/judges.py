@@ -21,7 +21,7 @@ NOTICE_S = 3.0
 POOL_NOTICE_S = 20.0
 """A pool that is back first starts the blob servers, and runs the calls that its visitor has given
 up. That takes up to 15 s if all hosts share two busy cores."""
-RETURN_S = 10.0
+RETURN_S = 5.0
 """A host that was off or without a quorum has so long to hear of an outage. Meanwhile, databases
 renew their reports, and agents reconnect."""
 POOL_ARGUMENT_BYTES = 1_000_000

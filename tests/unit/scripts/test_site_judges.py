@@ -90,7 +90,7 @@ def test_no_host_is_healthy_after_30_s_of_an_outage(status, stops, count, last):
     assert found.count("status") == count
 
 
-@pytest.mark.parametrize(("host", "at", "count"), [("n2", 41, 0), ("n2", 39, 1), ("n3", 47, 1)])
+@pytest.mark.parametrize(("host", "at", "count"), [("n2", 46, 0), ("n2", 44, 1), ("n3", 47, 1)])
 def test_only_a_host_that_has_just_returned_may_not_know(host, at, count):
     statuses = [Status(host, at, "NOT QUORATE"), Status("n2", 50.0, "HEALTHY")]
     found = objections(requests=[answered(10.0), answered(100.0)], statuses=statuses)
