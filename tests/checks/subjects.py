@@ -103,7 +103,7 @@ ON_HOSTS: Final = {
     "acceptance-overload": OnHosts(1, "store"),
     "acceptance-pages": OnHosts(2, "store"),
     "acceptance-postgres": OnHosts(6, "postgres"),
-    "acceptance-postgres_hosts": OnHosts(4),
+    "acceptance-postgres_hosts": OnHosts(6),
     "acceptance-postgres_operations": OnHosts(6),
     "acceptance-project": OnHosts(4, "compose"),
     "acceptance-remote": OnHosts(1.5, "access api client"),
