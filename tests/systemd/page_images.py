@@ -1,18 +1,14 @@
 """Stand-ins for the images in examples/web-stack/README.md, made of Debian's programs."""
 
-from __future__ import annotations
+from hostkit.images import BIN, CADDY, POSTGRES, REGISTRY, Image
 
-from typing import Final
-
-from systemd.debian_images import BIN, CADDY, POSTGRES, REGISTRY, Image
-
-SHELL: Final = """\
+SHELL = """\
 #!/bin/sh -e
 export PGOPTIONS=--client-min-messages=warning
 sql() { psql "$DATABASE_URL" -qAt -c "$1"; }
 """
 
-START: Final = """
+START = """
 sql 'create table if not exists orders (token int); create table if not exists layout as select 1 n'
 if [ $VERSION = 9 ]; then
     sql 'alter table orders add if not exists price int; update layout set n = 2'
@@ -25,7 +21,7 @@ nc -ll -p 8080 -e /usr/local/bin/reply &
 wait
 """
 
-REPLY: Final = r"""
+REPLY = r"""
 read -r method path rest
 while read -r header && [ ${#header} -gt 1 ]; do :; done
 case $path in
@@ -40,7 +36,7 @@ printf 'HTTP/1.0 200 OK\r\nContent-Length: %s\r\n\r\n%s\n' $((${#body} + 1)) "$b
 """The old versions also work on the migrated schema, so that their replies would report it."""
 
 
-def _shop(version: int) -> Image:
+def _shop(version):
     return Image(
         f"{REGISTRY}/shop:{version}",
         programs=(f"{BIN}/psql",),
@@ -49,8 +45,4 @@ def _shop(version: int) -> Image:
     )
 
 
-IMAGES: Final = (
-    POSTGRES._replace(name="docker.io/library/postgres:17"),
-    CADDY,
-    *map(_shop, (7, 8, 9)),
-)
+IMAGES = (POSTGRES._replace(name="docker.io/library/postgres:17"), CADDY, *map(_shop, (7, 8, 9)))

@@ -473,7 +473,7 @@ def test_a_damaged_stack_is_refused_with_one_line_or_survives_the_store(
 
 
 def test_the_stack_of_the_manual_is_imported_and_accepted_with_its_edits(tmp_path: Path) -> None:
-    """tests/systemd/page.py runs it."""
+    """tests/systemd/test_page.py runs it."""
     page = (Path(__file__).parents[5] / "examples/web-stack/README.md").read_text(encoding="utf-8")
     for kind, block in BLOCK.findall(page):
         write_block(tmp_path, kind, block)
