@@ -45,8 +45,12 @@ exec sleep infinity
 """libfaketime leaves files in /dev/shm if a process is killed. Without a new boot id, a worker
 would count as a clone whenever its disk gets another loop device."""
 
-ENTER: Final = 'mkdir -p "$0/$4" && echo $$ >"$0/$4/cgroup.procs" && exec "$@"'
-"""Gives `python -P -m MODULE` a control group with the module's name."""
+ENTER: Final = f"""
+[ "$4" != {KEEPER} ] || unset LD_PRELOAD
+mkdir -p "$0/$4" && echo $$ >"$0/$4/cgroup.procs" && exec "$@"
+"""
+"""Gives `python -P -m MODULE` a control group with the module's name. The keeper has the machine's
+wall clock, because `time.sleep` fails with libfaketime."""
 
 UNDER_SYSTEMD: Final = "NOTIFY_SOCKET=@nobody-listens"
 """With it, the worker gives each program a control group."""
