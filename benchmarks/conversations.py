@@ -1,4 +1,4 @@
-"""Turns, restart and failover with gigabytes of conversations, compared with 600 conversations.
+"""Turns, restart and failover with 60,000 conversations (root).
 
 Run by `make bench NAME=conversations`, as root. Two clusters take turns. 600 agents would all stay
 awake, so one comparison puts the agents of both clusters to sleep right after each turn, and

@@ -1,4 +1,4 @@
-"""The outage of databases on volumes after a move or a power cut, and their lost writes (root).
+"""Outage and lost writes of databases on volumes (root).
 
 Run as root by `make bench NAME=data`. It has the hosts, the clients and the judges of the
 acceptance test `data`.

@@ -43,8 +43,8 @@ LISTS = ["programs.list", "programs.moves", "programs.balance", "programs.data",
 def test_a_list_has_only_the_rows_of_the_caller(method):
     def rows(text):
         result = msgspec.structs.asdict(visible(sample(METHODS[method].result, text), SHOP))
-        result.pop("hosts", None)
-        result.pop("former_hosts", None)
+        for hosts in ("hosts", "former_hosts", "starting_hosts"):
+            result.pop(hosts, None)
         return [value for value in result.values() if isinstance(value, list | dict)]
 
     assert all(rows("shop"))
