@@ -62,11 +62,12 @@ def choose(tree: str, *, changed: Sequence[str], test_files: Sequence[str], turn
         f"Tests on real hosts of this change: {', '.join(own) or 'none'}.",
         f"Other checks of this turn: {', '.join(check.name for check in further)}.",
     ]
-    if omitted := [*postponed, *left_out]:
+    chosen = {check.name for check in checks}
+    if omitted := [*postponed, *(name for name in left_out if name not in chosen)]:
         lines.append(f"NOT RUN, because the change is so wide: {_summary(omitted)}.")
         lines.append("`make check-release` runs those, too.")
-    wrapped = (textwrap.fill(line, 100, subsequent_indent="    ") for line in lines)
-    return Choice(catalog.in_order(checks), "\n".join(wrapped))
+    wrapper = textwrap.TextWrapper(100, subsequent_indent="    ", break_on_hyphens=False)
+    return Choice(catalog.in_order(checks), "\n".join(map(wrapper.fill, lines)))
 
 
 def _on_hosts(packages: set[str], changed: Sequence[str], turn: int) -> tuple[list[str], list[str]]:
