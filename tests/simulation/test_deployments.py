@@ -239,8 +239,9 @@ def test_a_change_of_hosts_passes_once_it_has_moved(monkeypatch, options, replic
 
 def test_a_mistyped_label_stops_no_instance_of_a_program_that_runs_everywhere(monkeypatch):
     site = running_first(monkeypatch, "--everywhere")
-    outcome = site.deploy(Release(1, label=TYPO))
-    assert (outcome.code, f"lacks the label {TYPO}" in outcome.stderr) == (1, True)
+    for _ in range(2):
+        outcome = site.deploy(Release(1, label=TYPO))
+        assert (outcome.code, f"lacks the label {TYPO}" in outcome.stderr) == (1, True)
     site.hosts.elect()
     site.run(30.0)
     assert site.serving() == [1, 1, 1]

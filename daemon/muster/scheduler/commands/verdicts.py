@@ -31,6 +31,7 @@ from muster_protocol.programs.rollouts import UP_S
 from muster_protocol.programs.side_members import side_members
 from muster_protocol.programs.workloads import is_agent
 from muster_protocol.scheduler.gpus import needs_more_gpus
+from muster_protocol.scheduler.placement import mismatch
 from muster_protocol.scheduler.progress_notes import step_of
 
 if TYPE_CHECKING:
@@ -74,7 +75,7 @@ class Start:
         if awaited and self._host_stall.is_too_long(awaited, now=waiting.now()):
             awaited = []
         try:
-            current = self._follow(context, row)
+            current = self._follow(context, row, result)
         except NotDone as error:
             self._refused = row if error.is_about_hosts and self._rolled_back is None else None
             if awaited and self._refused:
@@ -104,7 +105,9 @@ class Start:
         hint = error.hint if error is not None else self._rolled_back.hint
         self.error = NotDone(f"{self._rolled_back}\n{outcome}", hint)
 
-    def _follow(self, context: Context, row: ProgramRow | None) -> list[Activity] | None:
+    def _follow(
+        self, context: Context, row: ProgramRow | None, result: ProgramsResult
+    ) -> list[Activity] | None:
         """What is under way; None once the program runs. Errors: NotDone."""
         if row is None or row.program is None:
             raise NotDone(f"{self.name} was removed", "")
@@ -118,7 +121,13 @@ class Start:
         # The cause of a refusal, or of a failure from before this command, may be gone by now.
         had_no_host = rollout.cause is not None and rollout.cause.code == Code.NO_HOST
         may_be_outdated = had_no_host or not self._has_seen_trial
-        if rollout.state == "trial" or (may_be_outdated and _may_recover(row, rollout)):
+        may_recover = may_be_outdated and _may_recover(row, rollout)
+        if may_recover and had_no_host and _is_misplaced(row, result):
+            # It stays where it cannot pass, unless its move begins soon.
+            current = activities((row, instance) for instance in row.copies)
+            if not self._stall.is_too_long(current, now=waiting.now()):
+                return current
+        elif may_recover or rollout.state == "trial":
             return self._on_trial(context, row, rollout)
         error = _failed_rollout(context, row, rollout)
         if rollout.state != "rolled-back":
@@ -363,6 +372,13 @@ def _may_recover(row: ProgramRow, rollout: RolloutRow) -> bool:
         return not any(map(_has_crashed, tried))
     failed = [each for each in tried if each.failures or each.copy == rollout.copy] or tried
     return bool(failed) and all(is_up(row, each) and not _has_problem(row, each) for each in failed)
+
+
+def _is_misplaced(row: ProgramRow, result: ProgramsResult) -> bool:
+    """Whether an instance still runs on a host that its declaration excludes."""
+    hosts = [host for host in result.hosts if any(x.node == host.name for x in row.copies)]
+    program = row.program
+    return program is not None and any(mismatch(program, x.name, x.labels) for x in hosts)
 
 
 def _failed_rollout(context: Context, row: ProgramRow, rollout: RolloutRow) -> NotDone:
