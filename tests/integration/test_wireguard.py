@@ -11,8 +11,8 @@ import pytest
 
 from hostkit.network import can_make_namespaces, lan
 from integration.test_doctor import all_well, doctor_finds, healthy
-from muster.node.commands.local_cluster import LocalCluster
-from testkit.daemons import muster, with_workers
+from muster.node.commands.local_cluster import LocalCluster, wait_for
+from testkit.daemons import IN_TIME_S, answer_of, muster, with_workers
 
 pytestmark = [
     pytest.mark.integration,
@@ -65,6 +65,7 @@ def cluster(tmp_path):
 def test_a_volume_moves_through_the_tunnel_and_no_packet_is_fragmented(cluster):
     first = with_workers(cluster)
     healthy(cluster)
+    wait_for(lambda: answer_of(first, "status").lease == "keepers", IN_TIME_S, "no keepers")
     doctor_finds(first, all_well, prefix=first.prefix)
     script = 'cd "$MUSTER_DATA"; test -e blob || head -c 3M /dev/urandom >blob; exec sleep 1000'
     options = ("--name", "app", "--prefer", "n1", "--data", "/srv/app")
