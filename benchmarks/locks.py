@@ -25,12 +25,13 @@ from typing import Final
 
 import psutil
 
+from hostkit.beats import Beats
 from hostkit.network import Lan, can_make_namespaces, cluster_on, lan
 from muster.node.commands.local_cluster import LocalCluster, LocalNode, wait_for
 from muster_protocol.errors import MusterError
 from muster_protocol.store.commands import Condition, Put
 from muster_protocol.store.leases import LEASES
-from programs import PROGRAM, Diary
+from programs import PROGRAM, newest
 from testkit.settled import is_whole
 
 SIZE: Final = 3
@@ -47,7 +48,7 @@ COMMAND: Final = f'MUSTER_EPOCH=$MUSTER_FENCING_TOKEN exec {sys.executable} -IS 
 class Host:
     """A host, and the client on it that holds the lock."""
 
-    def __init__(self, network: Lan, number: int, node: LocalNode, diary: Diary) -> None:
+    def __init__(self, network: Lan, number: int, node: LocalNode, beats: Beats) -> None:
         self._network = network
         self._number = number
         self.node = node
@@ -59,7 +60,7 @@ class Host:
             str(node.socket),
             "lock",
         )
-        command = ("sh", "-c", COMMAND, str(diary.path))
+        command = ("sh", "-c", COMMAND, str(beats.path))
         self.client = subprocess.Popen([*argv, NAME, "--", *command], stderr=subprocess.DEVNULL)
         self._stopped: list[psutil.Process] = []
 
@@ -180,28 +181,28 @@ def once(cluster: LocalCluster, network: Lan, fault: Fault) -> Run:
     leader = cluster.wait_for_leader()
     first = next(node for node in cluster.nodes if (node is leader) == fault.hits_leader)
     second = next(node for node in cluster.nodes if node not in (first, leader))
-    diary = Diary(cluster.directory / f"diary-{time.monotonic()}")
+    beats = Beats(cluster.directory / f"beats-{time.monotonic()}")
     begun: list[Host] = []
     try:
         for node in (first, second):
-            begun.append(Host(network, cluster.nodes.index(node) + 1, node, diary))
+            begun.append(Host(network, cluster.nodes.index(node) + 1, node, beats))
             wait_for(
-                lambda: claims(second) == len(begun) and diary.newest(),
+                lambda: claims(second) == len(begun) and newest(beats),
                 RECOVERY_TIMEOUT_S,
                 "no claim",
             )
         holder = begun[0]
         lease = begun[0].lease()
-        old = diary.newest()
+        old = newest(beats)
         began = time.monotonic()
         fault.begin(holder)
-        wait_for(lambda: diary.newest() > old, RECOVERY_TIMEOUT_S, "nobody has the lock")
-        next_s = diary.spans()[-1].first - began
+        wait_for(lambda: newest(beats) > old, RECOVERY_TIMEOUT_S, "nobody has the lock")
+        next_s = beats.runs()[-1].first - began
         was_refused = not may_write(second, lease)
         holder.cure()
         holder.client.wait(RECOVERY_TIMEOUT_S)
         time.sleep(AFTER_S)
-        return Run(next_s, diary.overlaps(0), was_refused)
+        return Run(next_s, len(beats.overlaps()), was_refused)
     finally:
         for host in begun:
             host.cure()

@@ -22,7 +22,6 @@ import contextlib
 import itertools
 import math
 import random
-import signal
 import statistics
 import subprocess
 import sys
@@ -38,11 +37,14 @@ import dns.rdatatype
 import msgspec
 import trio
 
-from hostkit.network import can_make_namespaces
-from muster.node.commands.local_cluster import LocalNode, wait_for
+from databases.site import await_whole
+from hostkit import sandbox
+from hostkit.host import Host
+from muster.node.commands.local_cluster import wait_for
 from muster_protocol.control.programs import Declared, DeclaredTask
 from muster_protocol.errors import MusterError
-from programs import RECOVERY_TIMEOUT_S, Bench, hosts, running, settle
+from programs import RECOVERY_TIMEOUT_S, Hosts, hosts, running
+from support.real_hosts import enter_sandbox
 from testkit import resolvers
 
 NAME: Final = "web"
@@ -81,8 +83,8 @@ class Seen(msgspec.Struct, frozen=True):
 class Clients:
     """Ask from the first host until the end of the block."""
 
-    def __init__(self, bench: Bench, rate: float) -> None:
-        self._bench = bench
+    def __init__(self, cluster: Hosts, rate: float) -> None:
+        self._cluster = cluster
         self._pause_s = 1 / rate
         self._ends = trio.Event()
         self._thread = threading.Thread(target=self._run, daemon=True)
@@ -100,7 +102,7 @@ class Clients:
         self._thread.join()
 
     def _run(self) -> None:
-        with self._bench.network.at(1):
+        with self._cluster[0].network():
             trio.run(self._all)
 
     async def _all(self) -> None:
@@ -179,11 +181,11 @@ class Fault(msgspec.Struct, frozen=True):
 class Service:
     """The web service and its instances."""
 
-    def __init__(self, bench: Bench, clients: Clients, rng: random.Random) -> None:
-        self._bench = bench
+    def __init__(self, cluster: Hosts, clients: Clients, rng: random.Random) -> None:
+        self._cluster = cluster
         self._clients = clients
         self._rng = rng
-        self._diary = bench.cluster.directory / "serving"
+        self._diary = Path(cluster[0].shared, "serving")
         self._diary.touch()
 
     def run(self, instances: int) -> None:
@@ -197,8 +199,8 @@ class Service:
         self._wait(instances)
 
     @property
-    def _first(self) -> LocalNode:
-        return self._bench.cluster.nodes[0]
+    def _first(self) -> Host:
+        return self._cluster[0]
 
     def _wait(self, instances: int) -> None:
         def all_serve() -> bool:
@@ -229,20 +231,20 @@ class Service:
         if kind == "moved":
             self._move(held)
         else:
-            nodes = [node for node in self._bench.cluster.nodes[1:] if node.name in held]
+            nodes = [node for node in self._cluster[1:] if node.name in held]
             node = self._rng.choice(nodes)
-            self._bench.kill_host(node)
+            node.cut_power()
         wait_for(
             lambda: self._served().keys() - before.keys(), RECOVERY_TIMEOUT_S, "no new instance"
         )
         self._wait(instances)
         if kind == "killed":
-            self._bench.boot(node)
-            settle(self._bench.cluster)
+            node.boot()
+            await_whole(self._cluster)
             self._wait(instances)
         new = {epoch: row for epoch, row in self._served().items() if epoch not in before}
         name, healthy = next(iter(new.values()))
-        (host,) = (each.host for each in self._bench.cluster.nodes if each.name == name)
+        (host,) = (each.address for each in self._cluster if each.name == name)
         fault = Fault(instances, kind, began, healthy, math.inf, frozenset({host, *new}))
         seen = self._clients.seen.values()
 
@@ -258,7 +260,7 @@ class Service:
         return {instance.node: instance.copy for instance in running(self._first)}
 
     def _move(self, held: dict[str, str]) -> None:
-        free = [node.name for node in self._bench.cluster.nodes if node.name not in held]
+        free = [node.name for node in self._cluster if node.name not in held]
         instance = self._rng.choice(sorted(held.values()))
         to = self._rng.choice(free)
         with self._first.client(RECOVERY_TIMEOUT_S) as client:
@@ -266,18 +268,20 @@ class Service:
 
 
 @contextlib.contextmanager
-def proxies(bench: Bench) -> Iterator[None]:
+def proxies(cluster: Hosts) -> Iterator[None]:
     """Run systemd-resolved, HAProxy and nginx on the first host."""
-    directory = bench.cluster.directory
+    directory = Path(cluster[0].shared)
+    with sandbox.online():  # it downloads its package
+        resolved = resolvers.resolved(directory)
     commands = {
-        "resolved": resolvers.resolved(directory),
+        "resolved": resolved,
         "haproxy": resolvers.haproxy(directory, "-db", more=CHECKED_SETTINGS),
         "nginx": resolvers.nginx(directory, "-g", "daemon off;"),
     }
     with contextlib.ExitStack() as stack:
         for name, command in commands.items():
             log = directory / f"{name}.log"
-            stack.enter_context(resolvers.running(bench.network.prefix(1), command, log))
+            stack.enter_context(resolvers.running(cluster[0].lan.prefix(1), command, log))
         yield
 
 
@@ -313,9 +317,9 @@ def errors(faults: Sequence[Fault], seen: Sequence[Seen]) -> list[str]:
 
 def measure(moves: int, kills: int, rate: float, rng: random.Random) -> None:
     faults = list[Fault]()
-    with hosts() as bench, proxies(bench):
-        clients = Clients(bench, rate)
-        service = Service(bench, clients, rng)
+    with hosts() as cluster, proxies(cluster):
+        clients = Clients(cluster, rate)
+        service = Service(cluster, clients, rng)
         try:
             with clients:
                 for instances in (1, 2):
@@ -343,11 +347,10 @@ def main() -> int:
     parser.add_argument("--rate", type=float, default=50.0, help="requests per second and client")
     parser.add_argument("--seed", type=int, default=1, help="chooses the hosts")
     arguments = parser.parse_args()
-    why = resolvers.missing("haproxy", "nginx")
-    if why or not can_make_namespaces():
-        print(f"bench names: {why or 'needs root, iproute2 and namespaces'}", file=sys.stderr)
+    if why := resolvers.missing("haproxy", "nginx"):
+        print(f"bench names: {why}", file=sys.stderr)
         return 2
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))  # so clean-up runs
+    enter_sandbox("names")
     rng = random.Random(arguments.seed)
     try:
         measure(arguments.moves, arguments.kills, arguments.rate, rng)
