@@ -188,7 +188,7 @@ def once(cluster: Hosts, case: Case, beats: Beats) -> Run:
     began = time.monotonic()
     with case.fault(host):
         if case.fault is RESTARTED_DAEMON:
-            time.sleep(WATCH_S)
+            time.sleep(WATCH_S)  # no second instance may start in this time
         else:
             until(lambda: newest(beats) > epoch, f"{NAME} does not run again", RECOVERY_TIMEOUT_S)
         new = [run.first - began for run in beats.runs() if run.epoch > epoch]
@@ -242,7 +242,7 @@ def cost(cluster: Hosts, count: int, seconds: float) -> None:
     """Print a row for each node."""
     pairs = [(psutil.Process(x.node.pid), psutil.Process(x.node.worker.pid)) for x in cluster]
     before = [[cpu_s(process) for process in pair] for pair in pairs]
-    time.sleep(seconds)
+    time.sleep(seconds)  # the CPU time is measured for this long
     for host, pair, used in zip(cluster, pairs, before, strict=True):
         cells = [
             f"{(cpu_s(process) - earlier) / seconds:.1%} | "

@@ -41,7 +41,7 @@ def daemons(*, shared: bool) -> Iterator[Hosts]:
 
 
 def idle_bytes_per_s(cluster: Hosts, seconds: float) -> float:
-    """What a host sends, with all headers."""
+    """Measure a host's outgoing traffic, with all headers."""
 
     def sent() -> int:
         tables = (Path(f"/proc/{host.node.pid}/net/dev").read_text() for host in cluster)
@@ -49,7 +49,7 @@ def idle_bytes_per_s(cluster: Hosts, seconds: float) -> float:
 
     time.sleep(SETTLE_S)  # no request tells whether a node has settled
     before = sent()
-    time.sleep(seconds)
+    time.sleep(seconds)  # the traffic is measured for this long
     return (sent() - before) / seconds / len(cluster)
 
 
@@ -73,7 +73,7 @@ def print_delays(cluster: Hosts, writes: int) -> None:
             took_s.append(time.monotonic() - began)
             until(lambda part=part: len(arrived[part]) == len(others), "a write does not arrive")
             reached_s.append(max(arrived[part]) - began)
-            time.sleep(APART_S)
+            time.sleep(APART_S)  # each write travels alone
         client.call("shared.remove", key="delays")
     for what, times in (("a write", took_s), ("until all have it", reached_s)):
         median, most = statistics.median(times), statistics.quantiles(times, n=100)[98]

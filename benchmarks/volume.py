@@ -118,7 +118,10 @@ def measure(cluster: Cluster, mib: int, snapshots: int) -> int:
     leases = {host.name: Leases(host) for host in cluster}
     task = DeclaredTask(command=("python3", "-ISc", WRITER, str(mib * MIB)), data=VOLUME)
     files = [host.path(f"{VOLUME}/file") for host in cluster]
-    is_written = lambda: any(f.exists() and f.stat().st_size >= mib * MIB for f in files)  # noqa: E731
+
+    def is_written():
+        return any(f.exists() and f.stat().st_size >= mib * MIB for f in files)
+
     for replicas in (0, 1):
         program = Declared(task=task, data=DeclaredRules(every_s=5.0, copies=replicas))
         cluster.up.call("programs.put", name=NAME, program=program, replace=True)

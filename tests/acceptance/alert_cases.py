@@ -59,7 +59,10 @@ class Case(NamedTuple):
 
 def commands(begin, end):
     """Two shell commands in the directory of the node."""
-    run = lambda command: lambda x: x.run(f"cd {x.node.directory} && {command}")  # noqa: E731
+
+    def run(command):
+        return lambda x: x.run(f"cd {x.node.directory} && {command}")
+
     return Fault(begin, run(begin), run(end))
 
 

@@ -1,4 +1,4 @@
-"""What operators read of a problem in five views, and the judge of whether they agree."""
+"""Read a problem in the five views that operators have, and judge whether they agree."""
 
 import html
 import re

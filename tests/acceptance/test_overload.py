@@ -22,7 +22,7 @@ PUTS_PER_KEY = 3
 """With a key for each put, the store would be full."""
 
 GROWTH_MIB_MAX = 200
-"""Of a daemon, beyond what the stored data needs."""
+"""A daemon may grow by this much beyond what the stored data needs."""
 TIMEOUT_S = 240.0
 
 AGENT = f"""

@@ -14,7 +14,7 @@ from hostkit.waiting import until
 
 PATRONIS = ["debian", pytest.param("newest", marks=pytest.mark.soak)]
 MB_PER_SCALE = 15
-"""Of pgbench's tables."""
+"""pgbench's tables grow by this much with each step of its scale."""
 
 
 @pytest.fixture(scope="module", params=PATRONIS)

@@ -1,4 +1,4 @@
-"""What operators do to a database, and what can go wrong then. The clients and their judge are
+"""Operators act on a database while things go wrong. The clients and their judge are
 those of test_postgres.py. Here, the short form runs the newest Patroni, and the long form both."""
 
 import shlex

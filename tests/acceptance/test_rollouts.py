@@ -52,7 +52,7 @@ CAUSES = {
     "unhealthy": ("not healthy within 10 s",),
     "migrates": ("exit code 4", "cannot go on"),
 }
-"""What the command has to say about a version that fails."""
+"""The command must say this about a version that fails."""
 
 
 def webhook(lab):
@@ -249,7 +249,10 @@ def test_one_instance_is_replaced_or_rolled_back_with_its_volume(lab, fault, kin
 
 
 def await_set_aside(folder, version):
-    is_there = lambda: any(has_started_in(x, version) for x in folder.glob("aside-*"))  # noqa: E731
+
+    def is_there():
+        return any(has_started_in(x, version) for x in folder.glob("aside-*"))
+
     until(is_there, f"what {version} has written is not in {folder}", 20)
 
 
@@ -277,7 +280,10 @@ def test_a_failed_version_causes_one_alert(lab):
     assert not requests.failed()
     for fault in ("none", "daemon", "leader"):  # the alert waits meanwhile, and its leader changes
         web.deploy("good", fault)
-    alerts = lambda: [x for x in web.alerts if x.startswith("version 2 of web has failed")]  # noqa: E731
+
+    def alerts():
+        return [x for x in web.alerts if x.startswith("version 2 of web has failed")]
+
     until(alerts, "there is no alert", 90)
     web.deploy("unhealthy", "daemon")  # a second alert would come in this time
     assert len(alerts()) == 1

@@ -21,7 +21,7 @@ from testkit.api_shop import new_token
 from testkit.memory_limits import memory_mib
 
 MEMORY_MIB_MAX = 150
-"""Of a client, and of each of muster's own processes."""
+"""This limit holds for a client, and for each of muster's own processes."""
 
 MEASURED = f"""
 import resource, subprocess, sys

@@ -34,7 +34,7 @@ ENTER: Final = 'for top in $0; do echo $$ >"$top/cgroup.procs"; done; exec "$@"'
 
 
 class SystemdHost(Host):
-    """What all hosts with the Debian package have in common."""
+    """The base of all hosts that have the Debian package."""
 
     config, socket, shared = CONFIG, "/run/muster/muster.sock", SHARED
 

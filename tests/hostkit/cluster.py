@@ -85,7 +85,7 @@ class Cluster(list[H]):
 
 
 def status_of(host: Host) -> Any:
-    """What `muster status` shows there; None if the daemon does not answer."""
+    """The status of this host; None if the daemon does not answer."""
     try:
         with host.client(timeout_s=5.0) as client:
             return client.status()

@@ -219,7 +219,7 @@ class Host(abc.ABC):
         return self.attempt(command)[0] == 0
 
     def json(self, command: str) -> Any:
-        """What a command prints with `--json`, whatever its exit code; {} if that is nothing."""
+        """Parse a command's output with `--json`, whatever its exit code; {} if it is empty."""
         return json.loads(self.run(f"{command} --json 2>/dev/null", code=None) or "{}")
 
     def client(self, timeout_s: float = TIMEOUT_S) -> Client:

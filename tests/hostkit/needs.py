@@ -1,4 +1,4 @@
-"""What tests on real hosts need of the machine. `.ci/install` installs all of it."""
+"""Check that the machine has all that tests on real hosts need, as after `.ci/install`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a booted host has installed. Each step is a cached layer of an overlay, so a test waits
+"""Build the files of a booted host. Each step is a cached layer of an overlay, so a test waits
 for neither debootstrap nor apt, and all hosts share the files and their page cache."""
 
 from __future__ import annotations

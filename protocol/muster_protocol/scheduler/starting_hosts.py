@@ -27,7 +27,7 @@ HOST_START_TIMEOUT_S: Final = 60.0
 
 
 class StartingHosts:
-    """What one leader knows about them, in one term."""
+    """A leader tracks the starting hosts with this, for one term."""
 
     def __init__(
         self,

@@ -61,7 +61,10 @@ class Trial(contextlib.ExitStack):
         """Start a visitor for each service, and a watcher of each host's status."""
         self._authority = self._cluster.run("muster ingress ca")
         for name in self._services:
-            send = lambda token, name=name: self._ask(name, token, timeout_s=REQUEST_TIMEOUT_S)  # noqa: E731
+
+            def send(token, name=name):
+                return self._ask(name, token, timeout_s=REQUEST_TIMEOUT_S)
+
             self.enter_context(Visitor(send, name, self.records.requests, interval_s=0.5))
         for host in self._cluster:
             self.enter_context(Visitor(lambda _, host=host: self._watch(host), interval_s=1.0))
