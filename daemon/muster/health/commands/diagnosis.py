@@ -32,7 +32,9 @@ from muster.health.doctor.peer_findings import OF_PEERS, evaluate_peers
 from muster_protocol.control import methods as m
 from muster_protocol.control.failover import LEASE_TEXTS, LeaseState
 from muster_protocol.errors import IdentityError, LocalError, MusterError
+from muster_protocol.health.problems import QUORUM
 from muster_protocol.health.sign_rules import limits_of
+from muster_protocol.store.quorum import Standing
 from muster_protocol.types import Address, parse_address
 
 TIMEOUT_S: Final = 10.0
@@ -50,7 +52,7 @@ INVALID: Final = "the configuration is not valid"
 DAEMON_CHECKS: Final = ("status", "applied", "quorum", "release", "keepers")
 """Checks that need a daemon."""
 
-ABSENCE_PROBLEMS: Final = ("member", "stopped", "quorum")
+ABSENCE_PROBLEMS: Final = ("member", "stopped", QUORUM)
 UNREACHABLE_CHECKS: Final = ("tcp", "secret", "cluster")
 """The problems that name nodes which do not answer, and the checks that find the same."""
 
@@ -196,7 +198,8 @@ def check_daemon(replies: DaemonReplies, holder: int | None) -> Finding:
 def _daemon_findings(replies: DaemonReplies, loaded: Loaded | None) -> Iterator[Finding]:
     """The daemon's own report, and the results of its checks of other nodes.
     Each problem is reported once: in the words of `muster status`, unless its next step is this
-    command, which finds the cause."""
+    command, which finds the cause. A lost quorum is always reported, because the findings about
+    single nodes do not say that the cluster refuses writes."""
     status = replies.status
     assert status is not None
     peer_findings = evaluate_peers(replies.diagnosis) if replies.diagnosis else []
@@ -204,7 +207,8 @@ def _daemon_findings(replies: DaemonReplies, loaded: Loaded | None) -> Iterator[
     absent = set[str]()
     for problem in status.problems:
         is_next = problem.next.removeprefix(f"on {status.name}: ") in ("", "muster doctor")
-        if is_next and any(finding.fix for finding in peer_findings):
+        is_lost_quorum = problem.key == QUORUM and status.standing != Standing.FOUNDING
+        if is_next and not is_lost_quorum and any(finding.fix for finding in peer_findings):
             continue
         fix = "see the findings about other nodes, and muster status" if is_next else problem.next
         finding = of_problem(problem.key, problem.severity, problem.what, fix)

@@ -143,6 +143,16 @@ def test_a_problem_is_reported_once(daemon: FakeDaemon, config: Path) -> None:
     assert "others do not reach web1" in at(daemon, "--config", str(config)).out
 
 
+def test_a_lost_quorum_is_reported_beside_its_cause(daemon: FakeDaemon, config: Path) -> None:
+    """For some seconds after two hosts died, gossip calls them alive, and the status asks for
+    this command."""
+    lost = Problem(what="web1 has lost the quorum", next="muster doctor", key="quorum")
+    well(daemon, config, a_peer(stream="timeout", why="no answer", told=""))
+    daemon.answers("status", a_status(verdict="NOT QUORATE", standing="minority", problems=[lost]))
+    found = at(daemon, "--config", str(config), "--json").json["findings"]
+    assert [each["check"] for each in found if each["verdict"] == "FAIL"] == ["status", "tcp"]
+
+
 def test_a_warning_is_exit_code_0(daemon: FakeDaemon, config: Path) -> None:
     well(daemon, config, a_peer(skew_ms=3_600_000))
     outcome = at(daemon, "--config", str(config))
