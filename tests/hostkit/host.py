@@ -71,7 +71,7 @@ class Host(abc.ABC):
 
     @abc.abstractmethod
     def boot(self) -> None:
-        """Switch the host on, and wait until it has started its services."""
+        """Switch the host on, and start its services. In namespaces, they may not listen yet."""
 
     @abc.abstractmethod
     def power_off(self) -> None:
