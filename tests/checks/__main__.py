@@ -82,7 +82,7 @@ def check_change(checkout: Checkout, arguments: argparse.Namespace) -> bool:
         print("That includes all recent commits. `--base origin/main` chooses only your own.")
     print(f"{choice.explanation}\n")
     for check in checks:
-        print(f"{check.name:24}{textwrap.shorten(check.command, 76)}")
+        print(f"{check.name:32}{textwrap.shorten(check.command, 68)}")
     if arguments.list:
         return True
     folder = Folder(checkout.root / "build/checks" / str(os.getpid()))
@@ -115,9 +115,11 @@ def run_remaining(checks: Sequence[Check], checkout: Checkout, *, only_lists: bo
         return not has_passed(attempts) and all(x.name in settled for x in attempts if x.has_failed)
 
     remaining = list(filter(is_due, checks))
-    print(f"{len(remaining)} of {len(checks)} checks can run. The logs are in {folder.path}.\n")
-    with _summary(checks, folder):
-        if not only_lists:
+    print(f"{len(remaining)} of {len(checks)} checks can run. Their logs go to {folder.path}.\n")
+    if only_lists:
+        print(table({check.name: folder.attempts(check.name) for check in checks}))
+    else:
+        with _summary(checks, folder):
             verify = functools.partial(checkout.require_unchanged, tree)
             running.run(remaining, checkout.root, folder, is_due=is_due, verify=verify)
     failures = folder.all_failures()
