@@ -43,7 +43,8 @@ class Receivers(msgspec.Struct):
     since: Mapping[NodeId, tuple[float, float]] = {}
     """For each of them: the timeout after which it is replaced, and when that began."""
     is_urgent: bool = False
-    """Somebody waits for a snapshot, as a backup does, and cannot wait for a host to boot."""
+    """Somebody waits for a snapshot, as a backup or a drain does, and cannot wait for a host to
+    boot."""
     trial_version: int = 0
     """The version of the program that waits for `CUSTODIANS` replicas before its trial."""
     lack_gpus: bool = False

@@ -232,6 +232,11 @@ class Replicas:
         record = record_bytes(replace(after, term=epoch, seen=known.wall))
         return [PlannedChange(Put(DATA + name, record, revision))]
 
+    def _is_drained(self, node: str) -> bool:
+        """`Hosts.drains`, but not for a worker that only shuts down. No transfer should begin
+        then."""
+        return node in self._stored.drains and self._hosts.drains(node)
+
     def _choose_receivers(
         self, instance: InstanceKey, program: Program, report: HostData, *, now: float
     ) -> tuple[NodeId, ...]:
@@ -252,6 +257,9 @@ class Replicas:
         if instance in self._wanted_replicas:
             receivers.trial_version = program.version
             receivers.is_urgent = True
+            receivers.chosen = -math.inf
+        if self._is_drained(node) and any(map(self._is_drained, receivers.to)):
+            receivers.is_urgent = True  # the program can only leave for a host with a replica
             receivers.chosen = -math.inf
         if now - receivers.chosen >= CHOOSE_INTERVAL_S:
             receivers.to = tuple(filter(self._may_return, receivers.to))
