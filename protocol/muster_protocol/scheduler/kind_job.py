@@ -2,6 +2,9 @@
 
 One that was interrupted, because its host died or had to stop it, is repeated only with
 `Program.retry`: nobody knows how far it came.
+
+Only its allocation says that a job has run. So one that runs everywhere keeps it for a host that is
+absent or drained, although that host has no slot meanwhile.
 """
 
 from __future__ import annotations
@@ -11,7 +14,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from muster_protocol.programs.records import Allocation, InstanceEnd
-from muster_protocol.scheduler import rollout
+from muster_protocol.scheduler import instances, rollout
 from muster_protocol.scheduler.decision import Decision, HostSearch
 from muster_protocol.scheduler.kind import Kind
 from muster_protocol.scheduler.stored import InstanceKey
@@ -38,6 +41,12 @@ class Job(Kind):
         return replace(
             allocation, due_wall=allocation.due_wall - 1, boot=RETRY_BOOT if allocation.boot else ""
         )
+
+    def retained(
+        self, decision: Decision, instance: InstanceKey, allocation: Allocation
+    ) -> Allocation | None:
+        may_return = self.program.everywhere and decision.hosts.is_member(instance[1], self.program)
+        return allocation if may_return and instances.is_over(self.program, allocation) else None
 
     def is_outdated(
         self,
