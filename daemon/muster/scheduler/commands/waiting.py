@@ -337,8 +337,8 @@ def note_interruption(context: Context, reporter: Reporter, name: str) -> None:
 def until_ended(
     context: Context, name: str, meanwhile: Callable[[ProgramsResult | None], None] = sleep
 ) -> ProgramsResult:
-    """Wait for the end of a job, however long it runs. Errors: NotDone if no host takes it, or if
-    another command stops or replaces it."""
+    """Wait for the end of a job, however long it runs. Errors: NotDone if no host takes one of its
+    instances, or if another command stops or replaces it."""
     versions: set[int] = set()
 
     def classify(result: ProgramsResult) -> Progress:
@@ -355,9 +355,12 @@ def until_ended(
         if states <= {"waiting"}:
             is_hopeless = instances and all(is_refused(*each) for each in instances)
             return "refused" if is_hopeless else "quiet"
-        if not states <= {"done", "failed"}:
+        has_host = any(instance.node for _, instance in instances)
+        if has_host or not states <= {"waiting", "done", "failed"}:
             return "busy"
-        return "quiet" if awaited_everywhere(result, result.programs) else "done"
+        # A refusal is not final at once: the run that has just ended may have caused it.
+        is_due = "waiting" in states or awaited_everywhere(result, result.programs)
+        return "quiet" if is_due else "done"
 
     result, has_ended = until(context, classify, name, meanwhile)
     if not has_ended:

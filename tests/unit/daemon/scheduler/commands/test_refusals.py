@@ -169,3 +169,19 @@ def test_apply_takes_no_refusal_from_before_the_start_of_another_program(site, t
     file.write_text(f'[address]\ncommand = ["serve"]\n[front]\ncommand = {pulled}\n')
     outcome, _ = site.muster("apply", "--yes", str(file))
     assert outcome.code == 0, outcome.stderr
+
+
+def test_a_job_ends_with_the_refusal_of_one_host_once_the_others_have_run_it(site, monkeypatch):
+    def why_not(host, _check):
+        return "there is no user `app`" if host is site.cluster.hosts[1] else ""
+
+    monkeypatch.setattr(site.cluster, "_why_not", why_not)
+    job = "run", "--name", "job", "--once", "--everywhere", "--", "exit", "0", "10"
+    outcome, took_s = site.muster(*job)
+    assert (outcome.code, 10.0 < took_s < 20.0) == (1, True)
+    assert "job waits: h1 cannot run it: there is no user `app`" in outcome.stderr
+
+
+def test_the_instances_of_a_job_may_take_turns_on_a_host(site):
+    job = "run", "--name", "job", "--once", "--replicas", "4", "--on", "h0", "--", "exit", "0", "8"
+    assert site.muster(*job)[0].code == 0
