@@ -3,7 +3,6 @@
 import pytest
 
 from hostkit.systems import MINIMAL
-from hostkit.waiting import until
 
 
 @pytest.fixture(scope="module")
@@ -11,8 +10,6 @@ def cluster(shared_lab):
     hosts = shared_lab.booted(system=MINIMAL.having("busybox-static", "btrfs-progs"))
     hosts.form("--worker --allow-data /srv")
     hosts[-1] = shared_lab.guest(hosts[-1])
-    # `--prefer` delays no start, so a program would begin on a peer while the guest joins.
-    until(lambda: len(hosts.json("muster ps")["hosts"]) == 3, "the guest has no worker")
     return hosts
 
 

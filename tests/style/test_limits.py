@@ -291,6 +291,8 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
         "a command waits for a host that is starting": [
             protocol("scheduler.starting_hosts:HOST_START_TIMEOUT_S"),
             daemon("scheduler.worker_link:WORKER_MISSING_AFTER_S")],
+        "the first start of an instance waits for a preferred host that is starting": [
+            protocol("scheduler.starting_hosts:HOST_START_TIMEOUT_S")],
         "`muster drain` and `muster move` repeat a request after a temporary refusal": [
             daemon("scheduler.commands.progress:REPLY_TIMEOUT_S")],
         "a command waits for its own daemon": [

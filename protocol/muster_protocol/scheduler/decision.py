@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Protocol
 
 from msgspec.structs import replace
@@ -57,6 +57,7 @@ class Decision:
         *,
         lists: ListHolders,
         returning: ReturningHosts,
+        starting: Collection[str],
         rollouts: Mapping[str, Rollout],
         checks: Mapping[str, float],
         missed: Mapping[InstanceKey, ReportedMisses],
@@ -73,13 +74,14 @@ class Decision:
         these results of the previous decision. Workers may not know yet that an instance is
         leaving. `has_clock_jumped`: the wall clock has just been set ahead, so there were no runs
         to miss. `may_assign`: whether free instances are assigned to hosts. `full_disks`: the hosts
-        whose state disks are full."""
+        whose state disks are full. `starting`: the names of those whose worker is expected soon."""
         self.stored = stored
         self.hosts = hosts
         self.states = states
         self.replicas = replicas
         self.lists = lists
         self.returning = returning
+        self.starting = starting
         self.rollouts = rollouts
         self.previous_missed = missed
         self.previous_leaving = leaving

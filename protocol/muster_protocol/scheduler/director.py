@@ -215,6 +215,7 @@ class Director:
             self._replicas,
             lists=self._lists,
             returning=self._returning,
+            starting=self._starting.find(stored, now=now),
             rollouts=self._trials.rollouts(pending),
             checks=self._checks.since,
             missed=self.outcome.missed,
@@ -230,8 +231,7 @@ class Director:
         plan = Plan(decision)
         plan.make()
         changes += self._evictions.decide(stored, decision, disks)
-        starting = self._starting.find(stored, now=now)
-        changes += self._trials.decide(decision, starting) + stale_rollouts(stored)
+        changes += self._trials.decide(decision) + stale_rollouts(stored)
         duplicated = self._new_duplicates(decision)
         changes += self._tracker.cancel_overdue(pending, hosts, decision.notes, now=now)
         self._tracker.timeouts = self.worker_sessions.timeouts

@@ -13,6 +13,7 @@ These steps are the same for all programs. What differs is in four places:
 
 from __future__ import annotations
 
+from itertools import takewhile
 from typing import Final
 
 from msgspec.structs import replace
@@ -22,7 +23,7 @@ from muster_protocol.programs.addresses import address_conflicts
 from muster_protocol.programs.declare import exclusive_claims
 from muster_protocol.programs.exchange import InstanceState, Phase
 from muster_protocol.programs.host_ports import claimed_ports
-from muster_protocol.programs.reasons import Code, Plain, Reason, code_of
+from muster_protocol.programs.reasons import Code, Plain, Reason, code_of, with_text
 from muster_protocol.programs.records import SAVED_BY_AGENTS, Allocation, InstanceEnd, StoredRecord
 from muster_protocol.programs.wording import say
 from muster_protocol.scheduler import instances, placement, rollout
@@ -37,6 +38,7 @@ from muster_protocol.scheduler.member_runs import decide_runs, why_run_goes_firs
 from muster_protocol.scheduler.member_updates import MemberUpdate, update_of
 from muster_protocol.scheduler.migrations import why_migration_goes_first
 from muster_protocol.scheduler.placement import Choice, is_awaited, is_refusal
+from muster_protocol.scheduler.starting_hosts import HOST_START_TIMEOUT_S
 from muster_protocol.scheduler.stored import InstanceKey
 from muster_protocol.store.commands import DeletePrefix
 
@@ -458,11 +460,43 @@ class Plan:
             if is_refused:
                 decision.refused[instance] = None
             return None
+        return self._pick(instance, allocation, fitting)
+
+    def _pick(
+        self, instance: InstanceKey, allocation: Allocation, fitting: list[Choice]
+    ) -> Choice | None:
+        """One of these hosts. None if the instance waits for a better one."""
+        decision = self._decision
+        name = instance[0]
+        kind = self._kinds[name]
+        if note := self._why_await_preferred(name, allocation, fitting):
+            decision.notes[instance] = note
+            decision.checks[name] = decision.now  # that host gets its full time for the check
+            return None
         move = self._stored.moves.get(instance)
         for choice in fitting:
             if move is not None and choice.name == move.record:
                 return choice
         return kind.pick_host(decision, instance, allocation, self._with_space(allocation, fitting))
+
+    def _why_await_preferred(
+        self, name: str, allocation: Allocation, fitting: list[Choice]
+    ) -> Reason:
+        """The note if a first start waits for a starting host, which it prefers to all that fit.
+        The declaration's age limits the wait, so a new leader does not prolong it."""
+        decision = self._decision
+        kind = self._kinds[name]
+        program = kind.program
+        if allocation.node or program.everywhere or kind.spreads_evenly or kind.has_planned_starts:
+            return ""
+        if abs(decision.wall - program.declared_wall) >= HOST_START_TIMEOUT_S:
+            return ""
+        names = {choice.name for choice in fitting}
+        better = takewhile(lambda host: host not in names, program.prefer)
+        awaited = placement.awaited_hosts(program, [x for x in better if x in decision.starting])
+        # Commands of earlier releases know this code, and go on waiting.
+        checking = say(Code.CHECKING)
+        return with_text(checking, f"{checking}: {awaited}") if awaited else ""
 
     def _why_await_last_host(self, instance: InstanceKey, allocation: Allocation) -> Reason:
         decision = self._decision

@@ -2,8 +2,9 @@
 
 A refusal by all other hosts is only temporary while such a host may run the program. No host says
 whether it will ever get a worker, so the leader expects one for a limited time: after the host's
-daemon has appeared, and after its last worker has ended. This delays only verdicts, never a start
-or a failover. A drained host is not expected, because it would take nothing.
+daemon has appeared, and after its last worker has ended. This delays verdicts, and the first start
+of an instance that prefers such a host, but never a failover. A drained host is not expected,
+because it would take nothing.
 """
 
 from __future__ import annotations

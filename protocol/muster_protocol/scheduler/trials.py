@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import collections
 import posixpath
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from datetime import datetime
 from typing import Final
 
@@ -129,9 +129,8 @@ class Trials:
             if rollout.state != "untried"
         }
 
-    def decide(self, decision: Decision, starting: Collection[str]) -> list[PlannedChange]:
-        """The changes that store new rollouts and verdicts. Call this after `Plan.make`.
-        `starting`: the names of the hosts whose worker is expected soon."""
+    def decide(self, decision: Decision) -> list[PlannedChange]:
+        """The changes that store new rollouts and verdicts. Call this after `Plan.make`."""
         stored = decision.stored
         changes = []
         before = self._obstacles
@@ -142,7 +141,7 @@ class Trials:
                 change = trial.begin()
             elif trial.has_passed():
                 change = trial.verdict(trial.passed())
-            elif rollout.state == "trial" and (failure := self._failure(trial, before, starting)):
+            elif rollout.state == "trial" and (failure := self._failure(trial, before)):
                 change = self._fail(trial, failure)
             else:
                 change = trial.begin()
@@ -153,14 +152,11 @@ class Trials:
         return [] if stored.is_held else changes
 
     def _failure(
-        self,
-        trial: _Trial,
-        obstacles: Mapping[tuple[str, int, float], float],
-        starting: Collection[str],
+        self, trial: _Trial, obstacles: Mapping[tuple[str, int, float], float]
     ) -> Failure | None:
         """Why a trial has failed by now. `obstacles`: those of the previous decision."""
         now = trial.decision.now
-        for failure, timeout_s in _with_starting_hosts(trial, starting):
+        for failure, timeout_s in _with_starting_hosts(trial):
             key = trial.name, trial.rollout.version, timeout_s
             self._obstacles[key] = obstacles.get(key, now)
             if now - self._obstacles[key] >= timeout_s:
@@ -196,14 +192,12 @@ class Trials:
         return "the new version has saved a state" if has_saved else ""
 
 
-def _with_starting_hosts(
-    trial: _Trial, starting: Collection[str]
-) -> Iterator[tuple[Failure, float]]:
-    """A trial's `failures`. The lack of a host gets more time while one of these may end it."""
+def _with_starting_hosts(trial: _Trial) -> Iterator[tuple[Failure, float]]:
+    """A trial's `failures`. The lack of a host gets more time while a starting one may end it."""
     for failure, timeout_s in trial.failures():
         if code_of(failure.reason) is Code.NO_HOST:
             yield failure, NO_HOST_TIMEOUT_S
-            if awaited_hosts(trial.program, starting):
+            if awaited_hosts(trial.program, trial.decision.starting):
                 continue
         yield failure, timeout_s
 

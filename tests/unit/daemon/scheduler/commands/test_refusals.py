@@ -185,3 +185,39 @@ def test_a_job_ends_with_the_refusal_of_one_host_once_the_others_have_run_it(sit
 def test_the_instances_of_a_job_may_take_turns_on_a_host(site):
     job = "run", "--name", "job", "--once", "--replicas", "4", "--on", "h0", "--", "exit", "0", "8"
     assert site.muster(*job)[0].code == 0
+
+
+@pytest.mark.parametrize(
+    ("options", "hosts"),
+    [
+        (("--prefer", "h2"), "h2"),
+        (("--prefer", "h2,h0"), "h2"),
+        (("--prefer", "h0,h2", "--replicas", "2"), "h0, h2"),
+    ],
+)
+def test_a_first_start_waits_for_a_preferred_host_that_is_starting(site, options, hosts):
+    site.boot(2, worker_after_s=20.0)
+    outcome, _ = site.muster("run", "--name", "web", *options, "--", "slow", "3", "h2")
+    assert (outcome.out, AWAITS_H2 in outcome.stderr) == (f"web runs on {hosts}\n", True)
+
+
+@pytest.mark.parametrize("options", [("--prefer", "h0,h2"), ("--prefer", "h2", "--on", "h0,h1")])
+def test_a_start_does_not_wait_for_a_preferred_host_that_would_not_get_it(site, options):
+    site.boot(2)
+    outcome, took_s = site.muster("run", "--name", "web", *options, "--", "serve")
+    assert (outcome.code, took_s < 5.0) == (0, True)
+
+
+def test_a_preferred_host_that_appears_again_and_again_is_awaited_only_for_a_while(site):
+    site.boot(2)
+    site.flap()
+    outcome, took_s = site.muster("run", "--name", "web", "--prefer", "h2", "--", "serve")
+    assert (outcome.code, took_s < HOST_START_TIMEOUT_S + 5) == (0, True), outcome.stderr
+
+
+def test_a_failover_does_not_wait_for_a_preferred_host_that_is_starting(site):
+    site.muster("run", "--name", "web", "--prefer", "h2", "--", "serve")
+    site.cluster.gossip = [site.member(site.cluster.hosts[2], since=site.heap.now)]
+    site.boot(2)
+    site.programs.run(5.0)
+    assert site.muster("where", "web")[0].out.startswith(("h0", "h1"))
