@@ -82,6 +82,7 @@ from muster_protocol.programs.records import (
     record_bytes,
     secret_key,
 )
+from muster_protocol.programs.wording import say
 from muster_protocol.scheduler.balance import Move
 from muster_protocol.scheduler.gpus import is_busy
 from muster_protocol.scheduler.lease_status import (
@@ -92,7 +93,6 @@ from muster_protocol.scheduler.lease_status import (
 )
 from muster_protocol.scheduler.overview import (
     DataView,
-    HostView,
     InstanceView,
     Overview,
     choices_now,
@@ -481,14 +481,10 @@ class ProgramHandlers(LeaderHandlers):
 
     async def hosts_drain(self, params: p.DrainParams, caller: Caller) -> DoneResult:
         node = resolve_member(self._node.members(), params.node)
+        name = self._node.names()[node]
         drain = Drain()
         if params.until_boot:
-            hosts = (await self._overview()).hosts
-            host: HostView | None = next((each for each in hosts if each.node == node), None)
-            if host is None:
-                raise Refused("conflict", f"{params.node} runs no programs, so it is empty")
-            drain = Drain(boot=host.boot)
-        name = self._node.names()[node]
+            drain = Drain(boot=_boot_of(await self._overview(), node, name))
         if params.vote:
             await self._check_drain(name)
         self._audit.command(caller, "drain", {"node": node, "until_boot": params.until_boot})
@@ -597,6 +593,19 @@ def _refuse_for_now(program: Program, starting: Collection[str]) -> None:
     """Errors: a temporary Refused if one of these starting hosts may run the program."""
     if awaited := awaited_hosts(program, starting):
         raise Refused("conflict", str(awaited), {TEMPORARY: True})
+
+
+def _boot_of(overview: Overview, node: NodeId, name: str) -> str:
+    """The id of a host's boot, which only its worker knows. Errors: Refused."""
+    for host in overview.hosts:
+        if host.node == node:
+            return host.boot
+    if name in overview.starting:
+        raise Refused("conflict", str(say(Code.HOST_STARTING, host=name)), {TEMPORARY: True})
+    if any(lease.node == node for lease in overview.leases):
+        reason = f"{name} may run programs, but its worker does not report to the leader"
+        raise Refused("conflict", reason, None if overview.is_complete else {TEMPORARY: True})
+    raise Refused("conflict", f"{name} runs no programs, so it is empty")
 
 
 def _still_heard(host: str) -> Refused:

@@ -221,3 +221,16 @@ def test_a_failover_does_not_wait_for_a_preferred_host_that_is_starting(site):
     site.boot(2)
     site.programs.run(5.0)
     assert site.muster("where", "web")[0].out.startswith(("h0", "h1"))
+
+
+def test_a_drain_until_the_next_boot_waits_for_a_host_that_is_starting(site):
+    site.boot(2, worker_after_s=20.0)
+    outcome, _ = site.muster("drain", "h2", "--until-boot")
+    assert (outcome.code, AWAITS_H2 in outcome.stderr) == (0, True), outcome.stderr
+
+
+def test_a_drain_until_the_next_boot_waits_until_a_new_leader_has_heard_the_host(site):
+    site.muster("run", "--name", "web", "--prefer", "h2", "--", "serve")
+    site.cluster.elect()
+    outcome, _ = site.muster("drain", "h2", "--until-boot")
+    assert (outcome.code, outcome.out) == (0, "h2 is empty\n"), outcome.stderr
