@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from muster.control.cli import render
 from muster.control.cli.context import Command, Exit
@@ -15,6 +15,7 @@ from muster_protocol.programs.released_reasons import OF_NOTE, failed_hosts, lin
 
 if TYPE_CHECKING:
     import argparse
+    from collections.abc import Iterator
 
     from muster.control.cli.context import Context
     from muster.control.cli.parser import Parser
@@ -273,12 +274,22 @@ def _undrain_arguments(parser: Parser) -> None:
     parser.add_argument("node", metavar="NODE", help="name or id of a member")
 
 
-def _without_replica(context: Context, host: str, listed: ProgramsResult) -> list[str]:
-    """The programs whose data only this host has. One that has just started gets time for its first
-    snapshot: when hosts are drained in turn, it has come from the previous one."""
+class _Drain(NamedTuple):
+    """What a drain has found before it began. `bound`: the programs whose data only its host has.
+    `databases`: those that have to commit without the host."""
+
+    listed: ProgramsResult
+    bound: list[str]
+    databases: list[str]
+
+
+def _without_replica(context: Context, host: str) -> tuple[ProgramsResult, list[str]]:
+    """All programs, and those whose data only this host has. One that has just started gets time
+    for its first snapshot: when hosts are drained in turn, it has come from the previous one."""
     from muster.scheduler.commands import waiting
     from muster.scheduler.commands.volume_status import current_replicas, data_of
 
+    listed = context.client.programs.list()
     began = waiting.now()
     ages_s = {row.name: each.age_s or 0.0 for row, each in waiting.instances_of(listed, host)}
     while True:
@@ -288,39 +299,62 @@ def _without_replica(context: Context, host: str, listed: ProgramsResult) -> lis
         ]
         moved = [ages_s.get(x.name, 0.0) for x in bound if x.rules.copies and len(x.hosts) > 1]
         if not moved or min(moved) + waiting.now() - began >= FIRST_SNAPSHOT_TIMEOUT_S:
-            return [row.name for row in bound]
+            return listed, [row.name for row in bound]
         waiting.sleep(listed)
+        listed = context.client.programs.list()
+
+
+def _warnings(
+    context: Context, host: str, listed: ProgramsResult, bound: list[str]
+) -> Iterator[tuple[str, str]]:
+    """What speaks against a drain, each with its question; "" if there is none."""
+    for row in listed.hosts:
+        if row.name == host and row.homeless:
+            lack = f"no other host has enough {row.lacking or 'memory'}"
+            question = f"Drain {host} all the same?" if context.may_prompt else ""  # scripts go on
+            yield f"{lack} for {', '.join(row.homeless)}", question
+    if names := ", ".join(bound):
+        yield f"no other host has the data of {names}", f"Stop {names}?"
+
+
+def _begin_drain(
+    args: argparse.Namespace, context: Context, host: str, accepted: set[str]
+) -> _Drain | None:
+    """One attempt to store a drain; None if the user declines. Programs may move during any wait,
+    so it reads them anew, also after a question. `accepted`: the warnings that the user has had."""
+    from muster.scheduler.commands.drained_databases import committing_on
+
+    has_asked = True
+    while has_asked:
+        has_asked = False
+        listed, bound = _without_replica(context, host)
+        for warning, question in _warnings(context, host, listed, bound):
+            if warning in accepted:
+                continue
+            context.terminal.progress("")  # of the last refusal
+            context.terminal.note(warning)
+            accepted.add(warning)
+            if question and not args.yes:
+                if not context.is_confirmed(question):
+                    return None
+                has_asked = True
+    databases = [] if args.no_vote else committing_on(context, host, listed)
+    context.client.programs.drain(args.node, until_boot=args.until_boot, vote=not args.no_vote)
+    return _Drain(listed, bound, databases)
 
 
 def _drain(args: argparse.Namespace, context: Context) -> int:
     from muster.scheduler.commands.drained_blobs import until_blobs_copied
-    from muster.scheduler.commands.drained_databases import committing_on, until_committing
+    from muster.scheduler.commands.drained_databases import until_committing
     from muster.scheduler.commands.waiting import until_accepted
-
-    def begin() -> list[str]:
-        """Returns the databases that have to commit without the host."""
-        databases = [] if args.no_vote else committing_on(context, host, listed)
-        context.client.programs.drain(args.node, until_boot=args.until_boot, vote=not args.no_vote)
-        return databases
 
     context.require("hosts.drain")
     host = context.client.info(args.node).member.name
-    listed = context.client.programs.list()
-    rows = {row.name: row for row in listed.hosts}
-    if host in rows and rows[host].homeless:
-        names = ", ".join(rows[host].homeless)
-        context.terminal.note(
-            f"no other host has enough {rows[host].lacking or 'memory'} for {names}"
-        )
-        may_ask = context.may_prompt and not args.yes  # scripts go on, as they always did
-        if may_ask and not context.is_confirmed(f"Drain {host} all the same?"):
-            return Exit.FAILED
-    bound = _without_replica(context, host, listed)
-    if bound:
-        context.terminal.note(f"no other host has the data of {', '.join(bound)}")
-        if not args.yes and not context.is_confirmed(f"Stop {', '.join(bound)}?"):
-            return Exit.FAILED
-    until_committing(context, host, until_accepted(context, begin))
+    begun = until_accepted(context, partial(_begin_drain, args, context, host, set()))
+    if begun is None:
+        return Exit.FAILED
+    listed, bound, databases = begun
+    until_committing(context, host, databases)
     for name in bound:
         context.client.programs.stop(name)
     if bound:

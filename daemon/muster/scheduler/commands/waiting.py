@@ -189,7 +189,7 @@ def until_accepted(context: Context, request: Callable[[], R], name: str = "") -
     """Return `request()`, and repeat it while its refusal is temporary. `name`: of the program.
     Errors: as `Client.call`."""
     reporter = Reporter(context)
-    deadline = now() + REPLY_TIMEOUT_S
+    deadline = math.inf
     try:
         while True:
             try:
@@ -197,6 +197,7 @@ def until_accepted(context: Context, request: Callable[[], R], name: str = "") -
             except Conflict as error:
                 if not error.details.get(TEMPORARY):
                     raise
+                deadline = min(deadline, now() + REPLY_TIMEOUT_S)  # a request may ask the user
                 if now() > deadline:
                     error.hint = f"nothing has changed in {short_duration(REPLY_TIMEOUT_S)}"
                     raise

@@ -373,6 +373,14 @@ def test_a_drain_waits_for_a_limited_time_while_its_refusal_is_temporary(
     assert ("not yet: db has no standby yet" in outcome.stderr) == bool(details)
 
 
+def test_a_drain_follows_a_program_that_has_arrived_while_it_was_refused(at, daemon):
+    refused = replace(refusal(Code.CONFLICT, "db has no standby yet"), details={"temporary": True})
+    daemon.answers("hosts.drain", refused, DoneResult(message=""))
+    daemon.answers("programs.list", *map(web, [on("n1"), on("n2"), CRASHED]))
+    outcome = at("drain", "n2")
+    assert (outcome.code, "do not work elsewhere yet: web" in outcome.stderr) == (1, True)
+
+
 def test_a_drain_is_no_crash_of_a_program_that_has_failed_before(
     at: Muster, daemon: FakeDaemon
 ) -> None:

@@ -12,6 +12,7 @@ from msgspec.structs import asdict, replace
 
 from muster.scheduler.commands.declaring import from_table
 from muster_protocol.control.bases import DoneResult
+from muster_protocol.control.connection import Code
 from muster_protocol.control.methods import InfoResult
 from muster_protocol.control.programs import (
     DataResult,
@@ -25,7 +26,7 @@ from muster_protocol.control.programs import (
 )
 from muster_protocol.programs.records import LIVE, DataRules, Program, Task, VolumeVersion
 from testkit.commandline import Outcome, muster
-from testkit.fake_daemon import FakeDaemon, a_member
+from testkit.fake_daemon import FakeDaemon, a_member, refusal
 
 Muster = Callable[..., Outcome]
 MB = 2**20
@@ -291,6 +292,28 @@ def test_drain_asks_before_it_stops_what_has_its_data_there_only(
     assert outcome.code == 0
     assert "muster start wiki" in outcome.stderr
     assert [params.name for params in daemon.params("programs.stop")] == ["wiki"]
+
+
+@pytest.mark.parametrize(("had_replica", "code"), [(False, 0), (True, 2)])
+def test_drain_goes_by_the_replicas_after_a_temporary_refusal(
+    at: Muster, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch, had_replica: bool, code: int
+) -> None:
+    """It must not stop a program that has got a replica, nor go on without asking."""
+    alone = wiki(host("n1", 7, LIVE), copies=0)
+    replicated = wiki(host("n1", 7, LIVE), host("n2", 7, 900))
+
+    def change(_result: object) -> None:
+        daemon.answers("programs.data", alone if had_replica else replicated)
+
+    monkeypatch.setattr("muster.scheduler.commands.waiting.sleep", change)
+    answer_run(daemon, replace(UP, node="n2"))
+    daemon.answers("info", InfoResult(member=a_member(1, name="n1")))
+    daemon.answers("programs.data", replicated if had_replica else alone)
+    refused = replace(refusal(Code.CONFLICT, "db has no standby yet"), details={"temporary": True})
+    daemon.answers("hosts.drain", refused, DoneResult(message=""))
+    daemon.answers("programs.stop", DoneResult(message=""))
+    outcome = at("drain", "n1", *([] if had_replica else ["--yes"]))
+    assert (outcome.code, daemon.params("programs.stop")) == (code, [])
 
 
 def test_drain_does_not_stop_a_program_beyond_the_limits(at: Muster, daemon: FakeDaemon) -> None:
