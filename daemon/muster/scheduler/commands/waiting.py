@@ -449,7 +449,7 @@ def until_empty(context: Context, host: str) -> None:
     lines = [
         f"{row.name} stays on {host}: {instance.note or instance.state}" for row, instance in left
     ]
-    hint = f"{host} stays drained, and is emptied as soon as possible; muster stop NAME ends a program"
+    hint = f"{host} stays drained, and is emptied as soon as possible; or: muster stop NAME"
     raise NotDone("\n".join(lines), hint)
 
 
