@@ -23,6 +23,7 @@ ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs/internals/add-a-component.md").read_text(encoding="utf-8")
 SOURCE = (
     "tests/testkit",
+    "tests/hostkit",
     "tests/checks",
     "daemon",
     "protocol",
