@@ -1,8 +1,7 @@
 """When the session of a worker ends. `programs.failover` has the rules.
 
-All times are those of the host's clock that also runs during suspension. After each call that
-changes this lease, set the kernel's timer to `ends_at` before the next renewal leaves: that renewal
-may ask for shorter terms.
+All times are those of the host's clock that also runs during suspension. The worker sets the
+kernel's timer to `ends_at` before a renewal leaves, because that renewal may ask for shorter terms.
 """
 
 from __future__ import annotations
@@ -62,11 +61,7 @@ class SessionLease:
     """The lease of one session."""
 
     def __init__(
-        self,
-        session: str,
-        notice: DaemonNotice,
-        may_escape: Callable[[Task], bool],
-        keeper_notice: KeeperNotice | None = None,
+        self, session: str, notice: DaemonNotice, may_escape: Callable[[Task], bool]
     ) -> None:
         """`may_escape`: whether processes of a task can leave their control group. Like a unit,
         they would not die with the worker."""
@@ -91,8 +86,13 @@ class SessionLease:
         self._units: dict[int, None] = {}
         """The running instances that have a systemd unit, or may escape."""
         self._unit_waits_until = -math.inf
-        if keeper_notice is not None:
-            self._configure(keeper_notice)
+
+    def successor(self, session: str) -> SessionLease:
+        """The lease of the next session, which knows only what the daemon has said."""
+        lease = SessionLease(session, self.earlier.notice, self._may_escape)
+        if self.keeper_notice is not None:
+            lease._configure(self.keeper_notice)
+        return lease
 
     # --- the end ------------------------------------------------------------------------------
 

@@ -41,7 +41,9 @@ from muster_protocol.programs.exchange import (
 )
 from muster_protocol.programs.records import Task, VolumeVersion
 from muster_protocol.types import NodeId
-from muster_protocol.worker.machine import BATCH_MAX, UNANSWERED_MAX, WorkerMachine
+from muster_protocol.worker.machine import WorkerMachine
+from muster_protocol.worker.renewals import UNANSWERED_MAX
+from muster_protocol.worker.session_orders import BATCH_MAX
 from testkit import stories
 
 STORIES = Path(__file__).with_name("machine.txt")
