@@ -38,6 +38,7 @@ from muster_protocol.programs.exchange import (
     CodeWanted,
     DataStreamWanted,
     FromWorker,
+    ToWorker,
     WorkerRenewal,
 )
 from muster_protocol.programs.failover import DaemonNotice
@@ -78,7 +79,7 @@ class Server(msgspec.Struct, eq=False, kw_only=True):
     logger: Logger
     offload: Offload
     logs: Logs
-    deliver: Callable[[object], object]
+    deliver: Callable[[ToWorker], object]
     """Passes an event to `WorkerMachine`."""
     status: Callable[[], WorkerStatus]
     serve_agents: Callable[[Frames, WorkerHello], Awaitable[None]]
