@@ -269,6 +269,22 @@ def test_a_program_runs_while_its_check_succeeds(worker: Worker, tmp_path: Path)
     assert end == "[ended with signal 15]"
 
 
+def test_a_failed_check_stops_nothing_while_the_leader_is_silent(worker: Worker, tmp_path: Path):
+    leader = worker.lead()
+    file = tmp_path / "works"
+    file.touch()
+    health = Health(command=("test", "-e", str(file)), every_s=0.1, failures=1)
+    leader.order(run(7, "sleep 1000", health=health))
+    leader.state(7, Phase.RUNNING)
+    file.unlink()
+    wait_for(lambda: len(worker.output("web")) > 1, WAIT_TIMEOUT_S, "the check has no verdict")
+    assert worker.output("web")[1:] == [
+        "[its health check fails, but it runs on until a leader can restart it]"
+    ]
+    leader.state(7, Phase.ENDED)
+    assert worker.output("web")[2].startswith("[its health check failed ")
+
+
 def test_a_stop_of_the_worker_ends_its_programs_in_order(worker: Worker) -> None:
     leader = worker.lead()
     leader.order(run(7, POLITE))

@@ -36,12 +36,17 @@ async def watch(
     run_command: RunCommand,
     report_health: Callable[[str, bool], None],
     has_disk_hung: Callable[[], Awaitable[bool]],
+    could_restart: Callable[[], Awaitable[bool]],
 ) -> None:
     """Check a program that has just started. `report_health` gets each new result, "" if it works,
     and whether the program may keep running. If it may not, this ends.
 
     `has_disk_hung` probes the host's disk. A check that has failed because it hung does not
     count: `podman exec` needs that disk even if the program does not, and so would a restart.
+
+    `could_restart`: whether somebody would start the program again. If not, the checks go on, and
+    it keeps running. Otherwise a check that needs the network would turn a short outage of the
+    network into a long one of the program.
     """
     began = clock.now()
     failures = 0
@@ -58,7 +63,7 @@ async def watch(
             has_worked = True
         elif is_due and not await has_disk_hung():
             failures += 1
-            if failures >= health.failures:
+            if failures >= health.failures and await could_restart():
                 report_health(f"its health check failed {failures} times: {reason}", False)
                 return
         interval_s = health.every_s if has_worked else min(STARTUP_INTERVAL_S, health.every_s)

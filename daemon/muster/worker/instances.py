@@ -157,6 +157,11 @@ class OrderedInstance:
         return self.parent or self.running.source
 
     @property
+    def restarts_without_leader(self) -> bool:
+        """Whether this host would start it again by itself, if it failed now."""
+        return self.run.task.may_overlap and not self.run.task.once
+
+    @property
     def lacks_container(self) -> bool:
         """Whether Podman runs, but has not created the container yet."""
         source = self.running.source if self.running and self.run.task.container else None

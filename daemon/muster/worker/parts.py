@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from pathlib import Path
 
@@ -62,6 +62,7 @@ class WorkerParts:
         report: Callable[[WorkerEvent], bool],
         deliver: Callable[[WorkerEvent], object],
         status: Callable[[], WorkerStatus],
+        reaches_leader: Callable[[], Awaitable[bool]],
         processes: Processes,
         cgroups: Cgroups | None,
         gpus: Gpus,
@@ -109,7 +110,9 @@ class WorkerParts:
             is_running=lambda name: any(each.run.name == name for each in instances.values()),
             offload=offload,
             runtime=runtime,
-            runner=Runner(clock, commands, processes, podman, self.held_addresses, disk),
+            runner=Runner(
+                clock, commands, processes, podman, self.held_addresses, disk, reaches_leader
+            ),
             checks=CheckCommands(clock, commands, processes),
             commands=commands,
             processes=processes,

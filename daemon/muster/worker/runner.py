@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Final
 
@@ -45,6 +45,7 @@ class Runner(msgspec.Struct, eq=False):
     podman: Podman
     held_addresses: HeldAddresses
     disk: DiskProbe
+    reaches_leader: Callable[[], Awaitable[bool]]
     _starting: trio.Lock = msgspec.field(default_factory=trio.Lock)
     """One start per iteration of the event loop: after the death of a host, a thousand may be due,
     and meanwhile the lease must be renewed."""
@@ -105,6 +106,16 @@ class Runner(msgspec.Struct, eq=False):
             instance.report(HealthChecked(run.epoch, Plain(reason), may_go_on))
 
         run_command = partial(self.run_beside, instance)
+        is_spared = False
+
+        async def could_restart() -> bool:
+            nonlocal is_spared
+            if instance.restarts_without_leader or await self.reaches_leader():
+                return True
+            if not is_spared:
+                log.note("its health check fails, but it runs on until a leader can restart it")
+            is_spared = True
+            return False
 
         async def report_when_up() -> None:
             await running.is_up.wait()
@@ -125,6 +136,7 @@ class Runner(msgspec.Struct, eq=False):
                             run_command=run_command,
                             report_health=report_health,
                             has_disk_hung=self.disk.has_hung,
+                            could_restart=could_restart,
                         )
                     await trio.sleep_forever()
 

@@ -50,6 +50,7 @@ from muster_protocol.programs.exchange import (
     LookUpImages,
     NewCheck,
     Phase,
+    Poke,
     RenewalReply,
     ReplaceMembers,
     SendBeats,
@@ -66,6 +67,10 @@ from muster_protocol.worker.messages import WorkerStatus
 
 FLUSH_TIMEOUT_S: Final = 1.0
 """The time for the last renewal to reach the daemon."""
+
+LEADER_TIMEOUT_S: Final = 2.0
+"""How long a failed health check waits for the leader: two intervals of the renewals. After a
+longer wait, its result would be outdated."""
 
 
 class MachineFailed(BaseException):
@@ -103,12 +108,15 @@ class Worker:
         self._updates: dict[int, ReplaceMembers] = {}
         """The newest order of each group that has not got it yet, by its epoch."""
         self._finished = trio.Event()
+        self._delivered = trio.Event()
+        """Set and replaced after each message of the daemon."""
         self._parts = parts = WorkerParts(
             config,
             instances=self._instances,
             report=self._report,
             deliver=self._deliver,
-            status=lambda: _status_of(machine, clock.now()),
+            status=lambda: _status_of(self._machine, clock.now()),
+            reaches_leader=self._reaches_leader,
             processes=Processes(clock=clock, lock=sessions.lock, cgroups=cgroups),
             cgroups=cgroups,
             gpus=gpus,
@@ -117,14 +125,14 @@ class Worker:
             environ=environ,
             runtime=runtime,
         )
-        machine = WorkerMachine(
+        self._machine = WorkerMachine(
             facts=host_facts(config.worker, gpus),
             fresh_id=lambda: SystemEntropy().token_bytes(16).hex(),
             replaces=replaces,
             may_escape=lambda task: cgroups is not None and parts.commands.accounts.is_root(task),
             now=clock.now(),
         )
-        self.driver = Driver(machine, name="worker", clock=clock, perform=self._perform)
+        self.driver = Driver(self._machine, name="worker", clock=clock, perform=self._perform)
         self._keepers = KeeperSocket(self._report, logger)
 
     def _report(self, event: WorkerEvent) -> bool:
@@ -141,6 +149,18 @@ class Worker:
         elif isinstance(message, KeeperNotice):
             self._keepers.configure(message.settings)
         self._report(message)
+        self._delivered.set()
+        self._delivered = trio.Event()
+
+    async def _reaches_leader(self) -> bool:
+        """Send a renewal, and wait for a reply. An earlier reply would prove nothing, because the
+        network may have failed since."""
+        asked_at = self.clock.now()
+        self._report(Poke())
+        with self.clock.move_on_after(LEADER_TIMEOUT_S):
+            while not self._machine.is_led_since(asked_at):
+                await self._delivered.wait()
+        return self._machine.is_led_since(asked_at)
 
     async def run(self, listener: socket.socket) -> None:
         """Run until `stop` has ended all instances."""

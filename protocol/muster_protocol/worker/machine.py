@@ -145,6 +145,12 @@ class WorkerMachine:
         """By epoch, with the ended ones that the leader still names."""
         return self._instances.by_epoch
 
+    def is_led_since(self, at: float) -> bool:
+        """Whether a leader has replied to a renewal that left at this time or later. It would then
+        learn of an instance's end, and start it again."""
+        renewed_at = self.lease.renewed_at
+        return self._session.is_leased and renewed_at is not None and renewed_at >= at
+
     def handle(self, event: WorkerEvent, *, now: float) -> tuple[Effect, ...]:
         """Take one event, and then do all that is due."""
         self._session.renewals.advance(now)

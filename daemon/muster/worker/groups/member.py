@@ -21,6 +21,7 @@ from muster_protocol.programs.exchange import (
 )
 from muster_protocol.programs.reasons import Reason
 from muster_protocol.programs.records import Task
+from muster_protocol.scheduler.instances import FAILURES_MAX
 
 
 class Shared(msgspec.Struct, frozen=True, kw_only=True):
@@ -61,6 +62,7 @@ class Member(OrderedInstance):
         super().__init__(replace(group, task=task, secrets=secrets), partial(report, self))
         self.name = name
         self.shared = shared
+        self._may_group_overlap = group.task.may_overlap
         has_own_network = task.container is not None and task.container.network
         self.network = () if has_own_network else shared.networks.get(name, ())
         self.digest = digest_in(group, name)
@@ -84,6 +86,12 @@ class Member(OrderedInstance):
         self.is_dead = trio.Event()
         """Set once it is certain that none of its processes runs any more."""
         self.has_ended = trio.Event()
+
+    @property
+    def restarts_without_leader(self) -> bool:
+        """After its last allowed failure, the whole group stops."""
+        is_alone = self.run.task.restarts_alone and self.failures + 1 < FAILURES_MAX
+        return is_alone or self._may_group_overlap
 
     @property
     def must_settle(self) -> bool:

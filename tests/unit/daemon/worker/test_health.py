@@ -26,7 +26,11 @@ async def sound_disk() -> bool:
     return False
 
 
-async def reported(health: Health, answers: Iterator[tuple[int, str]]) -> list[tuple[float, str]]:
+async def with_leader() -> bool:
+    return True
+
+
+async def reported(health, answers, could_restart=with_leader) -> list[tuple[float, str]]:
     """When a program's health was reported, and with which result. The check gets these answers,
     and ends with them."""
     clock = TrioClock()
@@ -49,6 +53,7 @@ async def reported(health: Health, answers: Iterator[tuple[int, str]]) -> list[t
             run_command=run_command,
             report_health=report_health,
             has_disk_hung=sound_disk,
+            could_restart=could_restart,
         )
     return results
 
@@ -75,6 +80,22 @@ async def test_failures_count_in_a_row(autojump_clock: MockClock) -> None:
         (40.0, "exit code 1: no"),
         (60.0, "its health check failed 3 times: exit code 1: no"),
     ]
+
+
+@pytest.mark.parametrize(
+    ("afterwards", "last"),
+    [((0, ""), ""), ((1, "no"), "its health check failed 10 times: exit code 1: no")],
+)
+async def test_without_a_leader_a_program_runs_on_and_is_judged_again(
+    autojump_clock, afterwards, last
+):
+    async def could_restart():
+        return trio.current_time() - began > 95
+
+    began = trio.current_time()
+    answers = iter([(0, ""), *[(1, "no")] * 9, afterwards])
+    results = await reported(COMMAND, answers, could_restart)
+    assert results == [(0.0, ""), (10.0, "exit code 1: no"), (100.0, last)]
 
 
 async def test_a_program_has_time_to_start(autojump_clock: MockClock) -> None:
@@ -104,6 +125,7 @@ async def test_a_check_that_cannot_run_counts_as_a_failure(autojump_clock: MockC
         run_command=run_command,
         report_health=report_health,
         has_disk_hung=sound_disk,
+        could_restart=with_leader,
     )
     why = "check did not end within 5 s"
     assert results == [(why, True), (f"its health check failed 3 times: {why}", False)]
@@ -127,6 +149,7 @@ async def test_the_checks_go_on_but_do_not_count_while_the_disk_hangs(
             run_command=run_command,
             report_health=lambda *result: results.append(result),
             has_disk_hung=DiskProbe(tmp_path, TrioClock()).has_hung,
+            could_restart=with_leader,
         )
     has_returned.set()
     assert results == [("", True), ("exit code 1", True), ("", True)]
@@ -181,6 +204,7 @@ async def first_judgement(target: str, within_s: float = 30.0) -> str:
                 run_command=None,
                 report_health=lambda why, _: send.send_nowait(why),
                 has_disk_hung=sound_disk,
+                could_restart=with_leader,
             )
         )
         result = await receive.receive()
