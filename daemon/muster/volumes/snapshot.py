@@ -210,12 +210,7 @@ class Snapshots:
         is_running = not is_quiescent
         if source and not is_quiescent:
             self.mapped |= mapped_now | mapped(source, only_writable=False)
-        listing: Listing = {}
-        for path, status, target in self._volume.walk():
-            yield None
-            is_left_out = (b"/" + path).endswith(LEFT_OUT) and stat.S_ISREG(status.st_mode)
-            if _type(status) in _KINDS and not is_left_out:
-                listing[path] = status, target
+        listing = yield from self._list()
         self.files = len(listing)
         sizes = {path: space_of(each) for path, (each, first) in listing.items() if path == first}
         self.size_bytes = sum(sizes.values())
@@ -250,6 +245,16 @@ class Snapshots:
                     self._has_new_names = True
             self.left_bytes -= sizes.get(path, 0)
         self._suspects = frozenset()
+
+    def _list(self) -> Generator[None, None, Listing]:
+        """List all that is replicated. Yields after each path, as `_scan` does."""
+        listing: Listing = {}
+        for path, status, target in self._volume.walk():
+            yield None
+            is_left_out = (b"/" + path).endswith(LEFT_OUT) and stat.S_ISREG(status.st_mode)
+            if _type(status) in _KINDS and not is_left_out:
+                listing[path] = status, target
+        return listing
 
     def busiest_folder(self, paths: Iterable[bytes] | None = None) -> str:
         """Say which folder at the top has most of the files, if one has."""

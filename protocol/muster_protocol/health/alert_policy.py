@@ -417,19 +417,21 @@ class AlertPolicy:
             and not silence_of(record.problem, self._silences, wall=now)
         }
 
+    def _is_for_others(self, record: ProblemRecord, channel: str) -> bool:
+        """Whether another e-mail channel gets the alerts of this problem's program."""
+        receivers = self._program_channels.get(program_of(record.problem.key), EMAIL)
+        program_channel = self._channels.get(receivers) if receivers != EMAIL else None
+        if program_channel is not None and program_channel.is_refused:
+            # All others get the alert instead. The next problem tries these receivers again.
+            return channel == receivers and EMAIL in record.last_messages
+        return channel.startswith(EMAIL) and channel != receivers
+
     def _notice_kind(self, record: ProblemRecord, channel: str, now: float) -> NoticeKind | None:
         """The news that the readers of this channel lack about a problem, if any."""
         problem = record.problem
         last = record.last_messages.get(channel)
-        receivers = self._program_channels.get(program_of(problem.key), EMAIL)
         was_alerted = last is not None and last.kind != "over"
-        is_for_others = channel.startswith(EMAIL) and channel != receivers
-        program_channel = self._channels.get(receivers) if receivers != EMAIL else None
-        if program_channel is not None and program_channel.is_refused:
-            # All others get the alert instead. The next problem tries the program's receivers
-            # again.
-            is_for_others = channel == receivers and EMAIL in record.last_messages
-        if is_for_others and not (record.over and was_alerted):
+        if self._is_for_others(record, channel) and not (record.over and was_alerted):
             return None
         if silence_of(problem, self._silences, wall=now):
             return None

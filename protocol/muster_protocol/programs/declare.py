@@ -218,13 +218,7 @@ def changed(
     if a new declaration has a new fault."""
     if wanted.number == before.number:  # a rollback brings the number of its earlier version
         check_no_new_fault(wanted, before=before)
-    both = before, wanted
-    are_agents = all(program.task.agent is not None for program in both)
-    if are_agents and len({(program.keyed, program.everywhere) for program in both}) > 1:
-        raise UsageError(
-            "with other keys or with `everywhere`, its agents would not find their states: run it "
-            f"under another name, or remove it first{removal_warning(before)}"
-        )
+    _check_agents_keep_states(before, wanted)
     is_alike = before.is_wanted and not (restart or has_new_files)
     is_alike &= routed_ports(wanted) == routed_ports(before)
     must_restart = wanted.task != before.task or not is_alike
@@ -232,7 +226,8 @@ def changed(
     is_alike &= replace(wanted.task, health=before.task.health) == before.task
     is_alike &= not (must_restart and wanted.task.health and wanted.task.health.from_image)
     in_place_since = before.in_place_since or (before.version if must_restart else 0)
-    by_member &= before.is_wanted and not restart and all(each.task.members for each in both)
+    by_member &= before.is_wanted and not restart
+    by_member &= all(each.task.members for each in (before, wanted))
     has_schedule = before.is_wanted and _times(wanted) == _times(before)
     goes_on = has_schedule and (wanted.has_schedule or not must_restart)
     alike_since = before.alike_since
@@ -248,6 +243,17 @@ def changed(
         declared_wall=before.declared_wall if goes_on else wall,
         asked_wall=before.asked_wall if wanted.everywhere == before.everywhere else 0.0,
     )
+
+
+def _check_agents_keep_states(before: Program, wanted: Program) -> None:
+    """States are stored by slot, and `keyed` and `everywhere` decide what the slots are."""
+    both = before, wanted
+    are_agents = all(program.task.agent is not None for program in both)
+    if are_agents and len({(program.keyed, program.everywhere) for program in both}) > 1:
+        raise UsageError(
+            "with other keys or with `everywhere`, its agents would not find their states: run it "
+            f"under another name, or remove it first{removal_warning(before)}"
+        )
 
 
 def _times(program: Program) -> tuple[object, ...]:

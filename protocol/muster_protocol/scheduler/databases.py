@@ -29,6 +29,9 @@ GRACE_S: Final = 15.0
 NO_COMMITS: Final = "database"
 """The kind of the problem of a database that is down."""
 
+Finding = tuple[str, Severity, str, str]
+"""The kind, severity, text and next step of a problem."""
+
 Names = Mapping[NodeId, str]
 
 
@@ -124,10 +127,23 @@ def database_problems(
             yield Problem(key, "", Severity.INFO if is_new else severity, text, fix, since)
 
 
-def findings(
-    overview: Overview, name: str, names: Names
-) -> Iterator[tuple[str, Severity, str, str]]:
-    """The kind, severity, text and next step of each problem of one database."""
+def _of_late_standbys(
+    name: str, late: list[str], reports: Mapping[str, Report], drained: list[str]
+) -> Finding:
+    host = late[0]
+    logs = f"muster logs {name}"
+    subject = f"the standby of the database {name} on {host}"
+    if set(late) <= set(drained):
+        return "standby", Severity.INFO, f"{subject} is drained", f"muster undrain {host}"
+    report = reports.get(host)
+    if report is not None and not report.is_serving:
+        return "standby", Severity.WARNING, f"{subject} is not ready: {report.note}", logs
+    fix = f"{logs}; if that host is gone: muster postgres replace {name} {host} NEW"
+    return "standby", Severity.WARNING, f"{subject} is {'behind' if report else 'down'}", fix
+
+
+def findings(overview: Overview, name: str, names: Names) -> Iterator[Finding]:
+    """The problems of one database."""
     hosts = overview.programs[name].on
     database = overview.databases.get(name, Database())
     reports = reports_of(overview, name, names)
@@ -151,15 +167,7 @@ def findings(
         text = f"{subject} has no synchronous standby: commits wait"
         yield NO_COMMITS, Severity.ERROR, text, cure
     elif late := [x for x in hosts if x != primary and standbys.get(x, "behind") == "behind"]:
-        is_planned = set(late) <= set(drained)
-        how = "is behind" if late[0] in reports else "is down"
-        fix = f"{logs}; if that host is gone: muster postgres replace {name} {late[0]} NEW"
-        if is_planned:
-            how, fix = "is drained", f"muster undrain {late[0]}"
-        elif (report := reports.get(late[0])) and not report.is_serving:
-            how, fix = f"is not ready: {report.note}", logs
-        text = f"the standby of {subject} on {late[0]} {how}"
-        yield "standby", Severity.INFO if is_planned else Severity.WARNING, text, fix
+        yield _of_late_standbys(name, late, reports, drained)
     if any(each.is_paused for each in reports.values()):
         text = f"{subject} does not fail over, because Patroni is paused"
         yield "patroni", Severity.WARNING, text, f"muster postgres ctl {name} resume"

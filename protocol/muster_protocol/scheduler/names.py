@@ -133,10 +133,16 @@ def answer(
     if program is None:
         return Answer() if labels == [HOST] else None
     listed = [host for host in hosts if host.id in program.nodes]
-    best = [host for host in listed if _is_up(host, serving)] or listed
-    targets = tuple((f"{label(host.name)}.{HOST}", host.address.host) for host in best)
+    return _of_program(service, program, [x for x in listed if _is_up(x, serving)] or listed)
+
+
+def _of_program(
+    service: Sequence[str], program: NamedProgram, hosts: Sequence[MemberView]
+) -> Answer | None:
+    """The records of a program on these hosts. `service`: the labels before its name."""
+    targets = tuple((f"{label(host.name)}.{HOST}", host.address.host) for host in hosts)
     if program.address:
-        targets = ((name, program.address),)
+        targets = ((program.host_name, program.address),)
     if not service:
         return Answer(_addresses(address for _, address in targets))
     if service == ["_tcp"]:

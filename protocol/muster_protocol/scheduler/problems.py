@@ -24,7 +24,7 @@ from muster_protocol.programs.ingress import is_ingress
 from muster_protocol.programs.reasons import FAILED_LOADS, LOADS, Code, code_of
 from muster_protocol.programs.records import DataRules, Fence, Origin, Program
 from muster_protocol.programs.removal import deleted_with
-from muster_protocol.programs.schedule import next_run, run_due
+from muster_protocol.programs.schedule import Due, next_run, run_due
 from muster_protocol.programs.workloads import is_agent
 from muster_protocol.scheduler.gpus import is_queued
 from muster_protocol.scheduler.instances import CLOCK_SKEW_S, FAILURES_MAX, STABLE_S, has_failed
@@ -100,17 +100,7 @@ def problems_of_programs(
             reports += _of_report(program, instance, wall)
             problems += _of_notes(program, instance, wall)
             if (view := overview.data.get(instance.name)) is not None:
-                if code_of(view.reason) is Code.AWAITS_SNAPSHOT:  # the newest data have failed
-                    next_step = (
-                        f"bring that host back; or deploy, then: muster data use {instance.name}"
-                    )
-                    problems[:] = [replace(each, next=f"{next_step} HOST") for each in problems]
-                elif view.why_not and not instance.epoch and view.hosts:
-                    # It waits for newer data. This command starts it with the best that are there.
-                    *_, best = max(
-                        (each.rank, each.wall, node) for node, each in view.hosts.items()
-                    )
-                    next_step = f"muster data use {instance.name} {names.get(best, best[:8])}"
+                if next_step := _how_to_get_data(instance, view, names):
                     problems[:] = [replace(each, next=next_step) for each in problems]
                 by_subject[f"data:{instance.name}"] = [
                     *_of_downtime(program, instance, overview, wall),
@@ -120,15 +110,33 @@ def problems_of_programs(
                     *_of_lost_changes(program, instance, overview, names),
                     *_of_failover_time(program, instance, overview),
                 ]
-    for node, instances in unfenced(overview).items():
-        last = overview.fences.get(node)
-        name = names.get(node, node[:8])
-        if last is not None and last.why and last.session == instances[0].allocation.unfenced:
-            by_subject |= {instance.name: [] for instance in instances}  # all wait for the same
-            by_subject[f"fence:{node}"] = [_of_fence(instances, name, last)]
+    by_subject |= _of_fences(overview, names)
     found = (problems or lost_changes.get(subject) for subject, problems in by_subject.items())
     worst = [min(problems, key=most_severe_first) for problems in found if problems]
     return [*worst, *_of_images(overview, wall)]
+
+
+def _how_to_get_data(instance: InstanceView, view: DataView, names: Mapping[NodeId, str]) -> str:
+    """The next step for a program that waits for its data; "" if it does not."""
+    if code_of(view.reason) is Code.AWAITS_SNAPSHOT:  # the newest data have failed
+        return f"bring that host back; or deploy, then: muster data use {instance.name} HOST"
+    if view.why_not and not instance.epoch and view.hosts:
+        # It waits for newer data. This command starts it with the best that are there.
+        *_, best = max((each.rank, each.wall, node) for node, each in view.hosts.items())
+        return f"muster data use {instance.name} {names.get(best, best[:8])}"
+    return ""
+
+
+def _of_fences(overview: Overview, names: Mapping[NodeId, str]) -> dict[str, list[Problem]]:
+    """One problem for each host whose fence has failed, and none for the programs that wait for
+    it."""
+    by_subject: dict[str, list[Problem]] = {}
+    for node, instances in unfenced(overview).items():
+        last = overview.fences.get(node)
+        if last is not None and last.why and last.session == instances[0].allocation.unfenced:
+            by_subject |= {instance.name: [] for instance in instances}
+            by_subject[f"fence:{node}"] = [_of_fence(instances, names.get(node, node[:8]), last)]
+    return by_subject
 
 
 def _of_hold(overview: Overview, names: Mapping[NodeId, str], wall: float) -> Problem:
@@ -254,27 +262,12 @@ def _of_runs(
     allocation = instance.allocation
     run = run_due(program, allocation, wall) if program.cron else None
     if instance.epoch and run is not None:
-        text = (
-            f"{name} has been running since {_time(allocation.due_wall, program)}, so its run of "
-        )
-        text += f"{_time(run.planned, program)} {'waits' if program.waits else 'was left out'}"
-        if run.missed and not program.waits:
-            text += f", and {run.missed} before"
-        severity = Severity.ERROR if run.missed + 1 >= FAILURES else Severity.WARNING
-        if program.waits:  # as its user wants, unless it hangs
-            severity = Severity.INFO if severity is Severity.WARNING else Severity.WARNING
-        next_step = f"muster logs {name}; to end this run: muster stop {name} && muster start"
-        yield _problem(instance, severity, text, next_step, run.planned)
+        yield _of_long_run(program, instance, run)
     elif not instance.epoch and _should_run(program, instance, wall):
         code = code_of(instance.reason)
         if program.task.once and code is Code.GPU_QUEUED and not (run and run.missed):
             return
-        ended = allocation.ended.wall if allocation.ended is not None else 0.0
-        since = max(program.declared_wall, ended)
-        if run is not None:  # its first run that has not started
-            last = max(program.declared_wall, allocation.due_wall)
-            first = next_run(program.cron, program.zone, after=last, delay_s=program.delay_s)
-            since = min(run.planned, first)
+        since = _waits_since(program, instance, run)
         text = f"{name}: {reworded(instance.reason) or 'it waits for a host'}"
         if run is not None:
             text += f"; it waits since {_time(since, program)}"
@@ -284,6 +277,29 @@ def _of_runs(
         has_reason = code in (*LOADS, Code.GPUS_HELD) or is_queued(instance.reason)
         if instance.is_refused or has_reason or severity is not Severity.INFO:
             yield _problem(instance, severity, text, "muster explain", since)
+
+
+def _of_long_run(program: Program, instance: InstanceView, run: Due) -> Problem:
+    name = instance.name
+    began = _time(instance.allocation.due_wall, program)
+    text = f"{name} has been running since {began}, so its run of {_time(run.planned, program)} "
+    text += "waits" if program.waits else "was left out"
+    if run.missed and not program.waits:
+        text += f", and {run.missed} before"
+    severity = Severity.ERROR if run.missed + 1 >= FAILURES else Severity.WARNING
+    if program.waits:  # its user has asked for that, but the run may also hang
+        severity = Severity.INFO if severity is Severity.WARNING else Severity.WARNING
+    next_step = f"muster logs {name}; to end this run: muster stop {name} && muster start"
+    return _problem(instance, severity, text, next_step, run.planned)
+
+
+def _waits_since(program: Program, instance: InstanceView, run: Due | None) -> float:
+    allocation = instance.allocation
+    if run is None:
+        return max(program.declared_wall, allocation.ended.wall if allocation.ended else 0.0)
+    last = max(program.declared_wall, allocation.due_wall)
+    first_missed = next_run(program.cron, program.zone, after=last, delay_s=program.delay_s)
+    return min(run.planned, first_missed)
 
 
 def _should_run(program: Program, instance: InstanceView, wall: float) -> bool:

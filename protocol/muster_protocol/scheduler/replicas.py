@@ -262,35 +262,48 @@ class Replicas:
             receivers.is_urgent = True  # the program can only leave for a host with a replica
             receivers.chosen = -math.inf
         if now - receivers.chosen >= CHOOSE_INTERVAL_S:
-            receivers.to = tuple(filter(self._may_return, receivers.to))
-            choices = for_replicas(hosts.evaluate(name, program, instead=node))
-            choices = [each for each in choices if each.node not in ("", node)]
-            choices = [
-                replace(each, why_not=each.why_not or sent.get(each.node, ""))
-                for each in receivers.admit(choices, hosts)
-            ]
-            marks = {
-                each: volume.mark for each, volume in hosts.data(name, program).items() if volume
-            }
-            choices.sort(key=lambda each: marks.get(each.node, NO_MARK), reverse=True)
-            receivers.refusals = reasons([each for each in choices if each.why_not])
-            assert program.data is not None
-            wanted = program.data.copies
-            if receivers.trial_version == program.version:  # it cannot wait for a host to boot
-                receivers.to = tuple(each for each in receivers.to if each in hosts)
-                wanted = max(wanted, CUSTODIANS)
-            others = {
-                each.node: each.why_not
-                for each in receivers.prefer_free_ports(choices, wanted)
-                if not hosts.is_drained(each.node)
-            }
-            receivers.choose(others, wanted, boot_s=self._known.boot_s, now=now)
+            self._choose_again(receivers, name, program, node=node, refusals=sent, now=now)
         move = self._stored.moves.get(instance)
         more = [each for each in self._known.members if move and hosts.name(each) == move.record]
         more = [each for each in more if each in hosts] or more  # not the host that it replaced
         # The program would stay down until every other receiver has caught up, too.
         to = more if needs_precopy and more else (*receivers.to, *more)
         return tuple(dict.fromkeys(each for each in to if each != node))
+
+    def _choose_again(
+        self,
+        receivers: Receivers,
+        name: str,
+        program: Program,
+        *,
+        node: str,
+        refusals: Mapping[NodeId, str],
+        now: float,
+    ) -> None:
+        """Hosts with the newest replicas come first, because they need the least data. `node`: the
+        program's host. `refusals`: why it could not send to a host."""
+        hosts = self._hosts
+        receivers.to = tuple(filter(self._may_return, receivers.to))
+        choices = for_replicas(hosts.evaluate(name, program, instead=node))
+        choices = [each for each in choices if each.node not in ("", node)]
+        choices = [
+            replace(each, why_not=each.why_not or refusals.get(each.node, ""))
+            for each in receivers.admit(choices, hosts)
+        ]
+        marks = {each: volume.mark for each, volume in hosts.data(name, program).items() if volume}
+        choices.sort(key=lambda each: marks.get(each.node, NO_MARK), reverse=True)
+        receivers.refusals = reasons([each for each in choices if each.why_not])
+        assert program.data is not None
+        wanted = program.data.copies
+        if receivers.trial_version == program.version:  # a trial cannot wait for a host to boot
+            receivers.to = tuple(each for each in receivers.to if each in hosts)
+            wanted = max(wanted, CUSTODIANS)
+        others = {
+            each.node: each.why_not
+            for each in receivers.prefer_free_ports(choices, wanted)
+            if not hosts.is_drained(each.node)
+        }
+        receivers.choose(others, wanted, boot_s=self._known.boot_s, now=now)
 
     def _may_return(self, node: NodeId) -> bool:
         """Whether a host is there or could boot: it has neither left, nor been replaced."""
@@ -417,13 +430,8 @@ class Replicas:
         if target is None:
             return None, ""
         order = hand_over(data, volumes, target.node)
-        is_blocked = any(
-            lacks_port(each.why_not) or hosts.disk_error(each.node, name)
-            for each in choices
-            if each.node in data.nodes
-        )
-        if is_blocked and target.node not in data.nodes and data.origin.base != NO_MARK:
-            order = copy_for_trial(data, volumes, target.node, former)  # also after a failover
+        if self._needs_copy_for_trial(name, choices, data, target):
+            order = copy_for_trial(data, volumes, target.node, former)
         reason = target.why_not or data.why_not
         if order is None and not reason:
             if target.node in data.nodes:
@@ -436,6 +444,18 @@ class Replicas:
             return None, note if move else ""
         self.hand_overs[name] = order
         return None, progress(volumes.get(order.node), target)
+
+    def _needs_copy_for_trial(
+        self, name: str, choices: Sequence[Choice], data: DataChoice, target: Choice
+    ) -> bool:
+        """Whether a busy port or a failed disk blocks a host with the newest data. The target then
+        gets a copy even if no host has all that the program wrote, as after a failover."""
+        is_blocked = any(
+            lacks_port(each.why_not) or self._hosts.disk_error(each.node, name)
+            for each in choices
+            if each.node in data.nodes
+        )
+        return is_blocked and target.node not in data.nodes and data.origin.base != NO_MARK
 
     def add_custodian(self, name: str, program: Program, allocation: Allocation) -> Reason:
         """Copy the data of a free program to one more host, if fewer than `CUSTODIANS` keep them

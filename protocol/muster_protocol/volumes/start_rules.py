@@ -164,14 +164,7 @@ def choose(rules: DataRules, allocation: Allocation, known: KnownData) -> DataCh
         and not _has_gone_on(allocation.ended, known)
     ):
         return _as_kept(allocation.origin, allocation.ended.epoch, known)
-    marks = {
-        node: data.mark
-        for node, data in found.items()
-        if data is not None and not (data.is_unreadable or is_lost(data.mark, ended.lost))
-    }
-    best = max(marks.values(), default=NO_MARK)
-    edits = {node: data.edits for node, data in found.items() if data and marks.get(node) == best}
-    nodes = tuple(node for node in edits if edits[node] == max(edits.values()))
+    best, nodes = _newest(found, ended)
     if best == ended.before == NO_MARK:  # its first start. Packages may have made the directory.
         nodes = (NodeId(known.home),) if known.home in nodes else nodes
         if len(nodes) > 1:
@@ -339,6 +332,20 @@ def _why_wait(rules: DataRules, origin: Origin, known: KnownData, nodes: Collect
             f"{away}; the replica on {known.names(nodes)} lacks the last {rounded_duration(lost_s)}"
         )
     return ""
+
+
+def _newest(
+    found: Mapping[NodeId, HostData | None], ended: Origin
+) -> tuple[VolumeVersion, tuple[NodeId, ...]]:
+    """The highest usable mark, and the hosts that have it with the most edits by hand."""
+    usable = {
+        node: data
+        for node, data in found.items()
+        if data is not None and not (data.is_unreadable or is_lost(data.mark, ended.lost))
+    }
+    best = max((data.mark for data in usable.values()), default=NO_MARK)
+    edits = {node: data.edits for node, data in usable.items() if data.mark == best}
+    return best, tuple(node for node in edits if edits[node] == max(edits.values()))
 
 
 def _ended(allocation: Allocation, known: KnownData) -> Origin:

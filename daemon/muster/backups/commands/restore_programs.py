@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from muster.backups.commands import blobs, databases
 from muster.backups.commands import manifest as m
-from muster.backups.commands.open_rollouts import open_rollouts
+from muster.backups.commands.open_rollouts import OpenRollout, open_rollouts
 from muster.backups.commands.saving import read_store
 from muster.client.errors import RequestError
 from muster.control.cli import render
@@ -138,29 +138,17 @@ def _plan(
         if present is None or name not in saved:
             continue
         is_due = _lacks_data(context, row, saved[name], manifest, is_held=current.is_held)
+        # Otherwise an earlier run has restored it, and the operator may have changed it since.
+        is_open = is_due or current.is_held
+        is_restored_now = is_open and name not in args.skip
         program = present
-        is_restored_now = (is_due or current.is_held) and name not in args.skip
         if name in unfinished and is_restored_now and present.number == saved[name].number:
-            plan.notes.append(unfinished[name].note)
-            good = unfinished[name].good
-            program = good or present
-            plan.rollbacks += [name] if good else []
+            program = _plan_rollback(plan, name, unfinished[name]) or present
         program = renamed(program, new_names)
-        on = program.on
-        if is_due or current.is_held:  # an earlier run may have skipped it
-            program = replace(program, is_wanted=saved[name].is_wanted)
-        absent = [host for host in (*on, *program.prefer) if host not in members]
-        if name in args.skip and (is_due or current.is_held):
-            program = replace(program, is_wanted=False)
-        elif on and set(on) <= set(absent) and (is_due or current.is_held):
-            how = f"let it join, or name its successor by --rename {on[0]}=NEW"
-            plan.problems.append(f"{name} may run on {', '.join(on)} only: {how}")
-        elif is_due and is_database(program):
-            _plan_database(plan, name, program, manifest, absent)
-        elif is_due and name not in manifest.volumes:
-            reason = manifest.missing[m.volume_file(name)]
-            plan.problems.append(f"the backup lacks the volume of {name}: {reason}")
-        elif is_due:
+        if is_open:  # an earlier run may have skipped it
+            program = replace(program, is_wanted=is_restored_now and saved[name].is_wanted)
+        absent = [host for host in (*program.on, *program.prefer) if host not in members]
+        if is_restored_now and _plan_data(plan, name, program, manifest, absent, is_due=is_due):
             due[name] = program
         if absent:
             plan.notes.append(f"{name} names {', '.join(dict.fromkeys(absent))}, which is not here")
@@ -169,6 +157,39 @@ def _plan(
     homes = {name: new_names.get(part.home, part.home) for name, part in manifest.volumes.items()}
     _place(context, plan, due, manifest, homes)
     return plan
+
+
+def _plan_rollback(plan: Plan, name: str, rollout: OpenRollout) -> Program | None:
+    """The last good version of a program whose rollout had not ended, if there is one."""
+    plan.notes.append(rollout.note)
+    if rollout.good is not None:
+        plan.rollbacks.append(name)
+    return rollout.good
+
+
+def _plan_data(
+    plan: Plan,
+    name: str,
+    program: Program,
+    manifest: m.Manifest,
+    absent: list[str],
+    *,
+    is_due: bool,
+) -> bool:
+    """Note what keeps a program from its hosts or its data. Returns whether its volume has to be
+    placed. `is_due`: it has got no data yet."""
+    on = program.on
+    if on and set(on) <= set(absent):
+        how = f"let it join, or name its successor by --rename {on[0]}=NEW"
+        plan.problems.append(f"{name} may run on {', '.join(on)} only: {how}")
+    elif is_due and is_database(program):
+        _plan_database(plan, name, program, manifest, absent)
+    elif is_due and name not in manifest.volumes:
+        reason = manifest.missing[m.volume_file(name)]
+        plan.problems.append(f"the backup lacks the volume of {name}: {reason}")
+    else:
+        return is_due
+    return False
 
 
 def _plan_database(

@@ -6,7 +6,7 @@ message says so, and goes out all the same.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import aclosing, suppress
 from typing import TYPE_CHECKING, Final
 
@@ -67,6 +67,20 @@ async def with_ends(news: Sequence[Notice], node: HealthContext, read: Read) -> 
     return [await _with_end(item, node, read, deadline) for item in news]
 
 
+def _newest_failure(
+    program: Program, allocations: Mapping[str, Allocation]
+) -> tuple[str, InstanceEnd] | None:
+    """Its slot and its end. One failure of a service does not count, because it may be long ago."""
+    failed = [
+        (allocation.ended.wall, slot, allocation.ended)
+        for slot, allocation in allocations.items()
+        if allocation.ended is not None
+        and has_failed(program, allocation)
+        and (program.task.once or allocation.failures > 1)
+    ]
+    return max(failed)[1:] if failed else None
+
+
 async def _with_end(news: Notice, node: HealthContext, read: Read, deadline: float) -> Notice:
     name = program_of(news.problem.key)
     program = read_program(read, name) if name and news.kind != "happened" else None
@@ -90,17 +104,10 @@ async def _with_end(news: Notice, node: HealthContext, read: Read, deadline: flo
             _works(program, allocation, news.problem.since) for allocation in allocations.values()
         )
         return replace(news, works=bool(allocations) and not is_agent(program.task) and works)
-    failed = [
-        (allocation.ended.wall, slot, allocation.ended)
-        for slot, allocation in allocations.items()
-        if allocation.ended is not None
-        and has_failed(program, allocation)
-        and (program.task.once or allocation.failures > 1)  # it may have failed once, long ago
-    ]
-    if not failed:
+    if (failure := _newest_failure(program, allocations)) is None:
         return news  # no host can run it, or the like
-    _, slot, end = max(failed)
-    host = node.names().get(end.node, end.node[:8])
+    slot, end = failure
+    host = node.names().get(NodeId(end.node), end.node[:8])
     code = end.code or 0
     how = end.why or (f"exit code {code}" if code >= 0 else f"killed by signal {-code}")
     lines = list[str]()

@@ -112,13 +112,7 @@ def examine(
         findings += _host_findings(replies, loaded, host, extra)
     if replies.error is None:
         findings += _daemon_findings(replies, loaded)
-    checked = {finding.check for finding in findings}
-    for check in [check for check in CHECKS if check not in checked]:
-        reason = INVALID if loaded is None else replies.refusal
-        if replies.error and check in DAEMON_CHECKS:
-            reason = "no daemon answers"
-        if reason:
-            findings.append(skip(check, reason))
+    findings += _skipped(findings, replies, has_config=loaded is not None)
     if check_backup is not None:
         findings += _production_findings(replies, check_backup, timeout_s or STATUS_TIMEOUT_S)
     order = (*CHECKS, *production.PRODUCTION_CHECKS)
@@ -128,6 +122,21 @@ def examine(
         daemon_runs=replies.error is None,
         findings=sorted(findings, key=lambda finding: order.index(finding.check)),
     )
+
+
+def _skipped(
+    findings: Sequence[Finding], replies: DaemonReplies, *, has_config: bool
+) -> list[Finding]:
+    """A line for each check that could not run, with the reason."""
+    checked = {finding.check for finding in findings}
+    skipped = []
+    for check in [check for check in CHECKS if check not in checked]:
+        reason = replies.refusal if has_config else INVALID
+        if replies.error and check in DAEMON_CHECKS:
+            reason = "no daemon answers"
+        if reason:
+            skipped.append(skip(check, reason))
+    return skipped
 
 
 def _socket_of(loaded: Loaded | None, environ: Mapping[str, str]) -> str:

@@ -27,16 +27,7 @@ def enable(
     programs = {name: row.program for name, row in rows.items() if row.program is not None}
     own = (ingress.NAME, *fronts.companions(ingress.NAME))
     before = [name for name in own if name in programs and fronts.is_part(programs[name].task)]
-    others = {name: each for name, each in programs.items() if name not in before}
-    requests: dict[str, dict[str, Any]] = {}
-    for name, program in wanted.items():
-        if name in others:
-            reason = f"the ingress needs the name `{name}`, which another program has"
-            raise Conflict(reason, "declare that program under another name")
-        check_address(name, {**others, name: program}, programs.get(name))
-        files = {} if name == ingress.ADDRESS else secrets
-        requests[name] = {"name": name, "program": program, "secrets": files, "replace": True}
-        requests[name]["expected"] = basis_of(programs.get(name))
+    requests = _requests(wanted, secrets, programs, before)
     plans = [retries.put(context, dry_run=True, takes_address=True, **x) for x in requests.values()]
     surplus = [name for name in before if name not in wanted]
     if (surplus or any(plan.changes for plan in plans)) and not may_replace:
@@ -62,6 +53,27 @@ def enable(
     if code == Exit.OK and not before:
         context.terminal.note("publish a program with --route NAME:PORT, or `route` in a file")
     return code
+
+
+def _requests(
+    wanted: Mapping[str, Program],
+    secrets: dict[str, bytes],
+    programs: Mapping[str, Program],
+    parts: list[str],
+) -> dict[str, dict[str, Any]]:
+    """The fields of the request for each wanted program. `parts`: those of the present `programs`
+    that belong to the ingress. Errors: Conflict if another program has one of the names."""
+    others = {name: each for name, each in programs.items() if name not in parts}
+    requests: dict[str, dict[str, Any]] = {}
+    for name, program in wanted.items():
+        if name in others:
+            reason = f"the ingress needs the name `{name}`, which another program has"
+            raise Conflict(reason, "declare that program under another name")
+        check_address(name, {**others, name: program}, programs.get(name))
+        files = {} if name == ingress.ADDRESS else secrets
+        requests[name] = {"name": name, "program": program, "secrets": files, "replace": True}
+        requests[name]["expected"] = basis_of(programs.get(name))
+    return requests
 
 
 def _await_all(context: Context, wanted: Mapping[str, Program], numbers: Mapping[str, int]) -> int:

@@ -106,16 +106,9 @@ def apply_tables(
     """Show the plan, ask, and deploy."""
     from muster.scheduler.commands.emptied_folders import check_folders
     from muster.scheduler.commands.uploads import send_again
-    from muster.scheduler.commands.waiting import call_with_retry
     from muster_protocol.programs.plans import basis_of
 
-    wanted = _declared(args.file, tables, context, project, keeps_secrets=args.keep_secrets)
-    if args.keep_secrets and not any("kept_secrets" in fields for fields in wanted.values()):
-        raise UsageError(f"--keep-secrets has no effect: no program in {args.file} has a secret")
-    if args.prune and not wanted:  # perhaps it was not written completely
-        raise UsageError(f"{args.file}: there is no program in it, and --prune would remove all")
-    if args.pull:
-        wanted |= _with_pull(args.file, wanted)
+    wanted = _wanted(args, context, tables, project)
     listed = context.client.programs.list().programs
     running = {row.name: row.program for row in listed if row.program is not None}
     for name, fields in wanted.items():
@@ -143,13 +136,40 @@ def apply_tables(
             send_again(context, name, fields["blobs"])
     numbers = {step.name: step.number for step in plan.programs}
     numbers |= _change(context, [wanted[name] for name in changes], removed)
+    return _wait(context, _awaited(context, wanted, changes, numbers), numbers, plan.removed)
+
+
+def _wanted(
+    args: argparse.Namespace,
+    context: Context,
+    tables: dict[str, Any],
+    project: PreparedProject | None,
+) -> dict[str, dict[str, Any]]:
+    """The fields of each program's request. Errors: UsageError if an option does not fit them."""
+    wanted = _declared(args.file, tables, context, project, keeps_secrets=args.keep_secrets)
+    if args.keep_secrets and not any("kept_secrets" in fields for fields in wanted.values()):
+        raise UsageError(f"--keep-secrets has no effect: no program in {args.file} has a secret")
+    if args.prune and not wanted:  # perhaps it was not written completely
+        raise UsageError(f"{args.file}: there is no program in it, and --prune would remove all")
+    if args.pull:
+        wanted |= _with_pull(args.file, wanted)
+    return wanted
+
+
+def _awaited(
+    context: Context, wanted: dict[str, dict[str, Any]], changes: list[str], numbers: dict[str, int]
+) -> dict[str, Program]:
+    """The changed programs, and the unchanged ones that are down. Otherwise, the repetition of a
+    failed `muster apply` would report success."""
+    from muster.scheduler.commands.waiting import call_with_retry
+
     listed = call_with_retry(context, context.client.programs.list).programs
     down = [row.name for row in listed if _is_down(row, numbers.get(row.name, 0))]
-    waited_for = [name for name in wanted if name in changes or name in down]
-    programs = {
-        name: wanted[name]["program"] for name in waited_for if "stays_stopped" not in wanted[name]
+    return {
+        name: fields["program"]
+        for name, fields in wanted.items()
+        if (name in changes or name in down) and "stays_stopped" not in fields
     }
-    return _wait(context, programs, numbers, plan.removed)
 
 
 def _check_newest_data(plan: ApplyResult, *, is_allowed: bool) -> None:
@@ -361,16 +381,10 @@ def _plan(
     from muster_protocol.control.programs import ApplyResult
     from muster_protocol.programs.addresses import address_conflicts, check_address
     from muster_protocol.programs.declare import check_no_overlap
-    from muster_protocol.programs.fronts import is_part
-    from muster_protocol.programs.postgres.declaration import is_database, is_database_address
     from muster_protocol.programs.routes import check_names, lost_lists
 
     _check_count(args.file, len(running.keys() | wanted.keys()))
-    others = [name for name in running if name not in wanted]
-    if _route_names(fields["program"] for fields in wanted.values()):  # these need the ingress
-        others = [name for name in others if not is_part(running[name].task)]
-    lasting = [x for x in others if is_database(running[x]) or is_database_address(running[x])]
-    others = [name for name in others if name not in lasting]
+    others = _prunable(wanted, running)
     retained, removed = ([], others) if args.prune else (others, [])
     if removed:
         with _refused_for(f"--prune would remove {', '.join(removed)}"):
@@ -402,6 +416,22 @@ def _plan(
     for prefix in lost_lists((running[name] for name in removed), after.values()):
         context.terminal.note(f"{prefix} stays routed, but --prune removes its `allow-from`")
     return ApplyResult(programs=programs, removed=removed, kept=retained)
+
+
+def _prunable(wanted: dict[str, dict[str, Any]], running: dict[str, Program]) -> list[str]:
+    """The programs that the file does not name, except for databases and an ingress that it needs.
+    No file declares those, so `--prune` would always remove them."""
+    from muster_protocol.programs.fronts import is_part
+    from muster_protocol.programs.postgres.declaration import is_database, is_database_address
+
+    needs_ingress = bool(_route_names(fields["program"] for fields in wanted.values()))
+    return [
+        name
+        for name, program in running.items()
+        if name not in wanted
+        and not (needs_ingress and is_part(program.task))
+        and not (is_database(program) or is_database_address(program))
+    ]
 
 
 def _route_names(programs: Iterable[Program]) -> set[str]:

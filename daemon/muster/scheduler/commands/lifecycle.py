@@ -16,6 +16,7 @@ if TYPE_CHECKING:
 
     from muster.control.cli.context import Context
     from muster.control.cli.parser import Parser
+    from muster_protocol.control.programs import DataResult, DataRow
 
 
 def _names(parser: Parser) -> None:
@@ -126,9 +127,20 @@ def _stop(args: argparse.Namespace, context: Context) -> int:
     return end_each(context, "programs.stop", names, "{} has stopped".format)
 
 
+def _place_of(row: DataRow, volumes: DataResult) -> str:
+    """The directories and hosts of a volume, in words."""
+    from muster.scheduler.commands.volume_status import directories_on
+
+    directories = directories_on("n*", row, volumes)
+    place = ", ".join(directories)
+    if row.engine == "btrfs":
+        place = f"a btrfs image beside {directories[0]}"
+    hosts = ", ".join(host.node for host in row.hosts)
+    return f"{place} on {hosts}" if hosts else place
+
+
 def _rm(args: argparse.Namespace, context: Context) -> int:
     from muster.client.errors import Conflict
-    from muster.scheduler.commands.volume_status import directories_on
     from muster.scheduler.commands.waiting import end_each
     from muster_protocol.control.programs import DataResult
     from muster_protocol.programs.pools import is_pool_queue, queue_name
@@ -163,13 +175,7 @@ def _rm(args: argparse.Namespace, context: Context) -> int:
         if name in databases:
             message += "; its data and passwords stay for the next muster postgres create"
         if row := data.get(name):
-            hosts = ", ".join(host.node for host in row.hosts)
-            where = f" on {hosts}" if hosts else ""
-            directories = directories_on("n*", row, volumes)
-            place = ", ".join(directories)
-            if row.engine == "btrfs":
-                place = f"a btrfs image beside {directories[0]}"
-            message += f"; its data stay in {place}{where}"
+            message += f"; its data stay in {_place_of(row, volumes)}"
         return message
 
     queues = [

@@ -255,19 +255,26 @@ def _logs(args: argparse.Namespace, context: Context) -> int:
     for item in context.requests.programs_logs(**params):
         has_lines = has_lines or args.failed or not item.is_note
         context.show_item(item, view)
-    if args.failed and not has_lines:
-        path = f"{name}/{key}" if key else name
+    if not has_lines:
+        _check_empty_log(args, context, key)
+    return Exit.OK
+
+
+def _check_empty_log(args: argparse.Namespace, context: Context, key: str) -> None:
+    """A program may have written nothing. But if the user has asked for one failure or instance,
+    that is more likely a mistake. Errors: NotFound."""
+    from muster.client.errors import NotFound
+
+    path = f"{args.name}/{key}" if key else args.name
+    if args.failed:
         raise NotFound(f"no lines of such a failure of {path} are stored", f"muster logs {path}")
-    if args.instance and not has_lines:
+    if args.instance:
         (row,) = listed(context, args.name).programs
-        # A class names none.
+        # The rows of a keyed class have no instance names.
         instances = ", ".join(instance.copy for instance in row.copies if instance.copy)
         hint = f"instances: {instances}" if instances else f"muster logs {args.name} shows all"
-        which = (
-            f"the process of {name}/{key}" if key else f"instance {args.instance!r} of {args.name}"
-        )
+        which = f"the process of {path}" if key else f"instance {args.instance!r} of {args.name}"
         raise NotFound(f"{which} has written nothing", hint)
-    return Exit.OK
 
 
 PS = Command(_ps, PS_EXAMPLES, _ps_arguments)

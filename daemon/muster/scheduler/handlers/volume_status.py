@@ -48,6 +48,30 @@ def require_volume(overview: Overview, name: str) -> str:
     return name
 
 
+def _hosts(
+    allocation: Allocation, view: DataView, here: HostData, known: KnownData, rules: DataRules
+) -> list[HostDataRow]:
+    """The hosts that have the volume or a replica, also those that do not report at present.
+    `here`: the report of the host on which the program runs."""
+    newest = view.newest or NewestReplica()
+    stored = [SentReplica(NodeId(each), newest.mark, newest.wall) for each in newest.nodes]
+    sent = {e.node: e for e in stored if e.node not in view.hosts and not known.is_former(e.node)}
+    sent |= {replica.node: replica for replica in here.replicas}
+    lost = allocation.origin.lost if allocation.origin is not None else ()
+    hosts = [
+        _host(known.name(each), view.hosts.get(each), sent.get(each), lost, rules)
+        for each in {**view.hosts, **sent}
+    ]
+    ended = allocation.ended
+    if allocation.session or ended is None or view.hosts or known.is_former(allocation.node):
+        return hosts
+    # Hosts report the volume of a stopped program only while somebody asks them.
+    final = VolumeVersion(ended.epoch, LIVE)
+    name = known.name(allocation.node)
+    home = HostDataRow(node=name, mark=final, wall=ended.wall, is_original=True)
+    return [home, *(each for each in hosts if each.node != name)]
+
+
 def data_row(overview: Overview, name: str, names: Mapping[NodeId, str]) -> DataRow:
     """Describe the volume of one program, for `muster data`."""
     program = overview.programs[name]
@@ -55,27 +79,11 @@ def data_row(overview: Overview, name: str, names: Mapping[NodeId, str]) -> Data
     view = overview.data.get(name, DataView())
     node = NodeId(allocation.node if allocation.session else "")
     here = view.hosts.get(node, HostData(name))
-    newest = view.newest or NewestReplica()
-    stored = [SentReplica(NodeId(each), newest.mark, newest.wall) for each in newest.nodes]
     present = dict.fromkeys([*view.hosts, *(host.node for host in overview.hosts)])
     known = KnownData(found=present, members=names, name=lambda n: names.get(NodeId(n), n[:8]))
-    sent = {e.node: e for e in stored if e.node not in view.hosts and not known.is_former(e.node)}
     last = NodeId(allocation.ended.node if allocation.ended is not None else allocation.node)
-    sent |= {replica.node: replica for replica in here.replicas}
-    lost = allocation.origin.lost if allocation.origin is not None else ()
     rules = program.data or DataRules()
-    hosts = [
-        _host(names.get(each, each[:8]), view.hosts.get(each), sent.get(each), lost, rules)
-        for each in {**view.hosts, **sent}
-    ]
-    if not node and allocation.ended and not view.hosts and not known.is_former(allocation.node):
-        # Hosts report the volume of a stopped program only while somebody asks them.
-        final = VolumeVersion(allocation.ended.epoch, LIVE)
-        wall = allocation.ended.wall
-        home = HostDataRow(
-            node=known.name(allocation.node), mark=final, wall=wall, is_original=True
-        )
-        hosts = [home, *(each for each in hosts if each.node != home.node)]
+    hosts = _hosts(allocation, view, here, known, rules)
     kept_on = allocation.origin.kept_on if allocation.origin and is_gated(overview, name) else ()
     return DataRow(
         name=name,

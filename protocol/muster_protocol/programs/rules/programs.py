@@ -39,42 +39,15 @@ def why_never(program: Program, size: int) -> str:
     """Why this program can never run; "" if it may. `size`: its bytes with its secret files."""
     task = program.task
     command = task.container or task.command
-    has_many = program.replicas > 1 or program.everywhere or program.keyed
-    is_single = not (has_many or task.may_overlap)
     return first_broken(
         (
             sum(map(bool, (command, task.unit, task.where, task.agent, task.members))) != 1,
             "name one thing that it runs, also to change it: a command, unit, image or agent",
         ),
         (task.agent and task.once, AGENT_AS_JOB),
-        (
-            program.keyed and (program.replicas > 1 or program.everywhere),
-            "a keyed class is on all hosts already: leave out `replicas` and `everywhere`",
-        ),
-        (
-            program.keyed and task.may_overlap,
-            "the agents of a keyed class cannot go on alone: leave out `--when-alone keep`",
-        ),
-        (
-            program.keyed and program.prefer,
-            "a keyed class is spread over its hosts: name them with `on`, not with `prefer`",
-        ),
-        (task.where and not task.address, "`where` says on which host an address is: name that"),
-        (task.where and task.once, "an address is no job"),
-        (program.everywhere and program.replicas > 1, "a program runs everywhere, or N times"),
-        (task.address and not is_single, "an address can be on one host only"),
-        (
-            program.balance
-            and (program.replicas > 1 or program.everywhere or task.once or program.prefer),
-            "only a single service without preferred hosts moves to one with less load",
-        ),
-        (program.data and not task.data, "these options need a volume: name it as `data`"),
-        (task.more_data and not task.data, "`more_data` follows a first directory: name `data`"),
-        (task.data and (task.agent or task.where), "only a command or a unit has `data`"),
-        (
-            task.data and not is_single,
-            "`data` is for a single instance, which ends without the quorum",
-        ),
+        broken_if(_why_not_keyed(program)),
+        broken_if(_why_no_placement(program)),
+        broken_if(_why_no_volume(program)),
         (
             program.fence and (program.everywhere or task.may_overlap),
             "`fence` is for a program that may run once only: not everywhere, at boot or alone",
@@ -99,6 +72,59 @@ def why_never(program: Program, size: int) -> str:
         broken_if(_why_no_grants(task)),
         broken_if(_why_too_large(program, size)),
     ) or _why_no_parts(program)
+
+
+def _is_single(program: Program) -> bool:
+    """Whether at most one instance ever runs."""
+    has_many = program.replicas > 1 or program.everywhere or program.keyed
+    return not (has_many or program.task.may_overlap)
+
+
+def _why_not_keyed(program: Program) -> str:
+    if not program.keyed:
+        return ""
+    return first_broken(
+        (
+            program.replicas > 1 or program.everywhere,
+            "a keyed class is on all hosts already: leave out `replicas` and `everywhere`",
+        ),
+        (
+            program.task.may_overlap,
+            "the agents of a keyed class cannot go on alone: leave out `--when-alone keep`",
+        ),
+        (
+            program.prefer,
+            "a keyed class is spread over its hosts: name them with `on`, not with `prefer`",
+        ),
+    )
+
+
+def _why_no_placement(program: Program) -> str:
+    task = program.task
+    return first_broken(
+        (task.where and not task.address, "`where` says on which host an address is: name that"),
+        (task.where and task.once, "an address is no job"),
+        (program.everywhere and program.replicas > 1, "a program runs everywhere, or N times"),
+        (task.address and not _is_single(program), "an address can be on one host only"),
+        (
+            program.balance
+            and (program.replicas > 1 or program.everywhere or task.once or program.prefer),
+            "only a single service without preferred hosts moves to one with less load",
+        ),
+    )
+
+
+def _why_no_volume(program: Program) -> str:
+    task = program.task
+    return first_broken(
+        (program.data and not task.data, "these options need a volume: name it as `data`"),
+        (task.more_data and not task.data, "`more_data` follows a first directory: name `data`"),
+        (task.data and (task.agent or task.where), "only a command or a unit has `data`"),
+        (
+            task.data and not _is_single(program),
+            "`data` is for a single instance, which ends without the quorum",
+        ),
+    )
 
 
 def _why_no_parts(program: Program) -> str:
