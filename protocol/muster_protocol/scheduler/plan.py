@@ -175,22 +175,7 @@ class Plan:
             for prefix in SAVED_BY_AGENTS:
                 decision.changes.append(PlannedChange(DeletePrefix(f"{prefix}{name}/{slot}/")))
             return
-        reason = state.reason if state is not None else say(Code.HOST_LOST)
-        if state is None and self._stored.is_held and kind.program.task.once:
-            reason = say(Code.RESULT_UNKNOWN)
-        if state is not None and state.was_asked_to_stop and self._stored.is_evicted(entry):
-            reason = say(Code.EVICTED)
-        ended = InstanceEnd(
-            node=allocation.node,
-            epoch=entry.revision,
-            code=state.code if state is not None else None,
-            why=str(reason),
-            cause=decision.stored_cause(reason),
-            wall=decision.wall,
-            was_interrupted=state is None or state.was_asked_to_stop,
-            ran_until=decision.ran_until(allocation.session) if allocation.origin else 0.0,
-            likely_until=decision.likely_until(allocation.session) if allocation.origin else 0.0,
-        )
+        ended = self._describe_end(entry, state, is_job=kind.program.task.once)
         after = kind.freed(allocation, ended, lived_s=state.age_s if state is not None else None)
         after = decision.with_success(kind.program, after)
         lost_session = allocation.session if state is None else ""
@@ -210,6 +195,31 @@ class Plan:
                 self._gpus.reserve(instance, self.choices(instance, after))
         if not (may_restart and self._assign(instance, after, *signals)):
             decision.write(instance, after, *signals)
+
+    def _describe_end(
+        self, entry: StoredRecord[Allocation], state: InstanceState | None, *, is_job: bool
+    ) -> InstanceEnd:
+        decision = self._decision
+        allocation = entry.record
+        if state is None:
+            # After a restore, the job may have finished since the backup was made.
+            is_unknown = self._stored.is_held and is_job
+            reason: Reason = say(Code.RESULT_UNKNOWN if is_unknown else Code.HOST_LOST)
+        elif state.was_asked_to_stop and self._stored.is_evicted(entry):
+            reason = say(Code.EVICTED)
+        else:
+            reason = state.reason
+        return InstanceEnd(
+            node=allocation.node,
+            epoch=entry.revision,
+            code=state.code if state is not None else None,
+            why=str(reason),
+            cause=decision.stored_cause(reason),
+            wall=decision.wall,
+            was_interrupted=state is None or state.was_asked_to_stop,
+            ran_until=decision.ran_until(allocation.session) if allocation.origin else 0.0,
+            likely_until=decision.likely_until(allocation.session) if allocation.origin else 0.0,
+        )
 
     def _must_leave(self, instance: InstanceKey, allocation: Allocation) -> bool:
         """Whether an instance that should run has to end on its host."""

@@ -36,23 +36,26 @@ def enable(
 
     if surplus and (code := end_each(context, "programs.remove", surplus, "{} is removed".format)):
         return code
+    is_conversion = before == [ingress.NAME] and ingress.FRONT in wanted
     numbers = {}
     for name, fields in requests.items():
         numbers[name] = retries.put(context, **fields).number
-        if name == ingress.FRONT and before == [ingress.NAME]:
+        if name == ingress.FRONT and is_conversion:
             _check_fronts(context, rows[ingress.NAME])
     try:
         code = _await_all(context, wanted, numbers)
     except NotDone as error:
-        if before != [ingress.NAME] or ingress.FRONT not in wanted:
+        if not (is_conversion and _has_served(programs[ingress.NAME])):
             raise
-        if ingress.is_issuer((single := programs[ingress.NAME]).task) or not single.is_wanted:
-            raise  # it has served nothing
-        _undo_conversion(context, wanted, single)
+        _undo_conversion(context, wanted, programs[ingress.NAME])
         raise NotDone(str(error), "the single ingress runs again, as it was") from error
     if code == Exit.OK and not before:
         context.terminal.note("publish a program with --route NAME:PORT, or `route` in a file")
     return code
+
+
+def _has_served(single: Program) -> bool:
+    return single.is_wanted and not ingress.is_issuer(single.task)
 
 
 def _requests(

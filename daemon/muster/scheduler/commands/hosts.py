@@ -55,6 +55,15 @@ def _move_arguments(parser: Parser) -> None:
     )
 
 
+def _accepts_warnings(context: Context, volume: DataRow) -> bool:
+    """Show the warnings about a volume. Ask if a move would leave files behind."""
+    for warning in volume.warnings:
+        context.terminal.note(f"{volume.name}: {warning}")
+    outside = link_warning(volume.warnings) if volume.outside is None else volume.outside
+    question = f"Move {volume.name} without these files?"
+    return not (outside and context.may_prompt) or context.is_confirmed(question)
+
+
 def _move(args: argparse.Namespace, context: Context) -> int:
     from muster.client.errors import BadRequest
     from muster.scheduler.commands import volume_status
@@ -71,13 +80,8 @@ def _move(args: argparse.Namespace, context: Context) -> int:
     volumes = volume_status.data_of(context, context.client.programs.list(args.name))
     before = next((row for row in volumes if row.name == args.name), None)
     host = context.client.info(args.to).member.name if args.to else ""
-    if before is not None:
-        for warning in before.warnings:
-            context.terminal.note(f"{args.name}: {warning}")
-        outside = link_warning(before.warnings) if before.outside is None else before.outside
-        question = f"Move {args.name} without these files?"
-        if outside and context.may_prompt and not context.is_confirmed(question):
-            return Exit.FAILED
+    if before is not None and not _accepts_warnings(context, before):
+        return Exit.FAILED
     try:
         result = _begin_move(context, args.name, to=host, slot=args.instance)
         host = host or result.host or result.message.rpartition(" ")[2]  # from an earlier release

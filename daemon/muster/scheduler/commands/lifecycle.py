@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from muster.control.cli.context import Context
     from muster.control.cli.parser import Parser
     from muster_protocol.control.programs import DataResult, DataRow
+    from muster_protocol.programs.records import Program
 
 
 def _names(parser: Parser) -> None:
@@ -127,6 +128,18 @@ def _stop(args: argparse.Namespace, context: Context) -> int:
     return end_each(context, "programs.stop", names, "{} has stopped".format)
 
 
+def _check_allowed_networks(programs: dict[str, Program], removed: list[str]) -> None:
+    """A removal must not open a path to everybody that another program goes on serving. Errors:
+    Conflict."""
+    from muster.client.errors import Conflict
+    from muster_protocol.programs.routes import lost_lists
+
+    staying = [program for name, program in programs.items() if name not in removed]
+    if opened := lost_lists((programs[x] for x in removed if x in programs), staying):
+        reason = f"{', '.join(opened)} would stay routed, but lose the allowed networks"
+        raise Conflict(reason, "first move that `allow-from` to the route's program, or drop it")
+
+
 def _place_of(row: DataRow, volumes: DataResult) -> str:
     """The directories and hosts of a volume, in words."""
     from muster.scheduler.commands.volume_status import directories_on
@@ -140,20 +153,15 @@ def _place_of(row: DataRow, volumes: DataResult) -> str:
 
 
 def _rm(args: argparse.Namespace, context: Context) -> int:
-    from muster.client.errors import Conflict
     from muster.scheduler.commands.waiting import end_each
     from muster_protocol.control.programs import DataResult
     from muster_protocol.programs.pools import is_pool_queue, queue_name
     from muster_protocol.programs.postgres.declaration import is_database
     from muster_protocol.programs.removal import deleted_with
-    from muster_protocol.programs.routes import lost_lists
 
     listed = context.client.programs.list()
     programs = {row.name: row.program for row in listed.programs if row.program is not None}
-    staying = [program for name, program in programs.items() if name not in args.names]
-    if opened := lost_lists((programs[x] for x in args.names if x in programs), staying):
-        reason = f"{', '.join(opened)} would stay routed, but lose the allowed networks"
-        raise Conflict(reason, "first move that `allow-from` to the route's program, or drop it")
+    _check_allowed_networks(programs, args.names)
     units = {name: program.task.units for name, program in programs.items()}
     has_volumes = any(program.data for program in programs.values())
     volumes = context.client.programs.volumes() if has_volumes else DataResult(programs=[])

@@ -178,6 +178,16 @@ class Start:
             raise waiting.stalled(current) or waiting.waits(self.name, [row])
         return current
 
+    def _activities(
+        self, row: ProgramRow, instances: list[InstanceRow], others: list[InstanceRow]
+    ) -> list[Activity]:
+        """The progress to show. `others`: those of the instances that are not up."""
+        current = activities((row, instance) for instance in others)
+        if self._slots or not (current or any(_is_coming(row, each) for each in others)):
+            return current
+        is_new = any(each.node and not _is_new(row, each) for each in instances)
+        return [_count(row, is_new=is_new), *current]
+
     def _by_own_rule(self, context: Context, row: ProgramRow) -> list[Activity] | None:
         """Without `slots`, some instances may go on waiting for a host. Errors: NotDone if one has
         failed, or none runs."""
@@ -188,10 +198,7 @@ class Start:
         others = [each for each in instances if not is_up(row, each, is_move=bool(self._slots))]
         if instances and not others:
             return None
-        current = activities((row, instance) for instance in others)
-        if not self._slots and (current or any(_is_coming(row, each) for each in others)):
-            is_new = any(each.node and not _is_new(row, each) for each in instances)
-            current = [_count(row, is_new=is_new), *current]
+        current = self._activities(row, instances, others)
         # After a rollback, hosts refuse the program until the leader has moved its volume.
         is_refused = bool(others) and all(waiting.is_refused(row, each) for each in others)
         is_hopeless = is_refused and self._rolled_back is None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import collections
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import asdict, replace
@@ -24,7 +25,7 @@ from muster_protocol.control.programs import (
 )
 from muster_protocol.errors import Refused
 from muster_protocol.programs.agent_names import SHARDS, shard_of
-from muster_protocol.programs.conditions import Down, health_note, program_condition
+from muster_protocol.programs.conditions import Condition, Down, health_note, program_condition
 from muster_protocol.programs.exchange import InstanceState, Phase
 from muster_protocol.programs.member_jobs import jobs_of
 from muster_protocol.programs.reasons import (
@@ -172,18 +173,12 @@ class ProgramRows:
         holders = [each.allocation.node for each in instances if each.allocation.node in allowed]
         fitting = [choice for choice in choices if not choice.why_not or choice.node in holders]
         others = [choice for choice in choices if choice not in fitting]
-        is_known = all(is_refusal(choice.why_not) for choice in others)
         # Commands of earlier releases would take the lack of a refusal for a host's consent.
         is_refused = not fitting and all(
             is_refusal(each.why_not) or code_of(each.why_not) is Code.HOST_STARTING
             for each in others
         )
-        note: Reason = ""
-        if is_refused:
-            note = with_text(say(Code.NO_HOST), f"no host can run it ({reasons(others)})")
-        elif is_known and others and len(fitting) == 1 and may_move(program):
-            text = f"no host but {fitting[0].name} can run it ({reasons(others)})"
-            note = with_text(say(Code.NO_OTHER_HOST), text)
+        note = _lack_of_hosts(program, fitting, others, is_refused=is_refused)
         return ExplainResult(
             program=self.program(name),
             choices=[
@@ -240,19 +235,11 @@ class ProgramRows:
                 )
                 for host in hosts
             ]
-        # If a run takes too long, nobody knows when the next one is.
-        codes = [code_of(instance.reason) for instance in instances]
-        is_late = Code.RUNS_SKIPPED in codes or Code.NEXT_RUN_WAITS in codes
         default_state = "stopped"
         next_wall = None
         if program is not None and program.is_wanted:
             default_state = "waiting"
-            has_next = program.cron and not (program.is_paused or is_late)
-            if has_next and not why_never(program.cron, program.zone):
-                late_s = program.delay_s
-                # `next_run` has a cache, so ask for whole minutes.
-                minute = (self._wall - late_s) // 60 * 60 + late_s
-                next_wall = next_run(program.cron, program.zone, after=minute, delay_s=late_s)
+            next_wall = self._next_run(program, instances)
         jobs = [f"{name}/{member}" for member in jobs_of(program.task)] if program else []
         return ProgramRow(
             name=name,
@@ -322,16 +309,35 @@ class ProgramRows:
             return program.version if version in rollout.continuing else version
         return version
 
-    def _instance_row(self, view: InstanceView, program: Program | None) -> InstanceRow:
-        allocation = view.allocation
+    def _next_run(self, program: Program, instances: Sequence[InstanceRow]) -> float | None:
+        """None without a schedule. If a run takes too long, nobody knows when the next one is."""
+        codes = [code_of(instance.reason) for instance in instances]
+        is_late = Code.RUNS_SKIPPED in codes or Code.NEXT_RUN_WAITS in codes
+        if (
+            not program.cron
+            or program.is_paused
+            or is_late
+            or why_never(program.cron, program.zone)
+        ):
+            return None
+        late_s = program.delay_s
+        # `next_run` has a cache, so ask for whole minutes.
+        minute = (self._wall - late_s) // 60 * 60 + late_s
+        return next_run(program.cron, program.zone, after=minute, delay_s=late_s)
+
+    def _state_of(
+        self, view: InstanceView, program: Program | None
+    ) -> tuple[str, Condition, Reason]:
+        """The state, condition and problem of an instance. The last report of a silent host does
+        not count, or a dead host would seem to serve."""
+        session = view.allocation.session
         state = _state(view, program)
         problem: Reason = (
             health_note(program, view.state) if view.state is not None and view.epoch else ""
         )
         condition = view.condition(program, self._wall)
-        node = NodeId(allocation.node) if view.epoch else NodeId("")
-        member = self._members.get(node)
-        if (lease := self._overdue.get(allocation.session)) is not None:
+        member = self._members.get(NodeId(view.allocation.node)) if view.epoch else None
+        if (lease := self._overdue.get(session)) is not None:
             problem = overdue_note(lease)
             condition = Down.of(problem)
             state = state if lease.is_alive else "waiting"
@@ -339,14 +345,21 @@ class ProgramRows:
             problem = say(Code.UNRESPONSIVE)
             condition = Down.of(problem)
             state = "waiting" if view.state is None else state
-        if view.state is None and problem and allocation.session in self._heard:
+        if view.state is None and problem and session in self._heard:
             state = "running"  # a new leader has no report, but the keepers hear its worker
+        return state, condition, problem
+
+    def _instance_row(self, view: InstanceView, program: Program | None) -> InstanceRow:
+        allocation = view.allocation
+        state, condition, problem = self._state_of(view, program)
+        node = NodeId(allocation.node) if view.epoch else NodeId("")
+        member = self._members.get(node)
         # For an idle instance, `ended` and `next_wall` say more than the note.
         is_idle = state == "scheduled" or (program is not None and is_over(program, allocation))
         is_unresponsive = code_of(problem) is Code.UNRESPONSIVE
         final_note = "" if is_unresponsive else final_snapshot_note(self._overview, view)
         note: Reason = "" if is_idle else Plain(final_note) or view.reason or problem
-        note = note if lease is None else problem
+        note = problem if allocation.session in self._overdue else note
         if state == "scheduled" and program and program.at_boot and not program.is_paused:
             note = Plain(f"it runs after the next boot of {self._name(NodeId(view.slot))}")
         awaited = self._awaited(view, program)
@@ -462,3 +475,16 @@ def _state(view: InstanceView, program: Program | None) -> str:
         if allocation.has_given_up:
             return "failed"
     return "waiting"
+
+
+def _lack_of_hosts(
+    program: Program, fitting: list[Choice], others: list[Choice], *, is_refused: bool
+) -> Reason:
+    """The note if no host can run a program, or if it could not fail over; "" otherwise."""
+    if is_refused:
+        return with_text(say(Code.NO_HOST), f"no host can run it ({reasons(others)})")
+    is_known = all(is_refusal(choice.why_not) for choice in others)
+    if is_known and others and len(fitting) == 1 and may_move(program):
+        text = f"no host but {fitting[0].name} can run it ({reasons(others)})"
+        return with_text(say(Code.NO_OTHER_HOST), text)
+    return ""
