@@ -3,8 +3,8 @@
 One that was interrupted, because its host died or had to stop it, is repeated only with
 `Program.retry`: nobody knows how far it came.
 
-Only its allocation says that a job has run. So one that runs everywhere keeps it for a host that is
-absent or drained, although that host has no slot meanwhile.
+Only its allocation says that a job has run, or awaits its retry. So one that runs everywhere keeps
+it for a host that is absent or drained, although that host has no slot meanwhile.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from muster_protocol.programs.reasons import Plain
 from muster_protocol.programs.records import Allocation, InstanceEnd
 from muster_protocol.scheduler import instances, rollout
 from muster_protocol.scheduler.decision import Decision, HostSearch
@@ -45,8 +46,15 @@ class Job(Kind):
     def retained(
         self, decision: Decision, instance: InstanceKey, allocation: Allocation
     ) -> Allocation | None:
-        may_return = self.program.everywhere and decision.hosts.is_member(instance[1], self.program)
-        return allocation if may_return and instances.is_over(self.program, allocation) else None
+        program = self.program
+        may_return = program.everywhere and decision.hosts.is_member(instance[1], program)
+        if not may_return or allocation.ended is None or allocation.version != program.version:
+            return None
+        if not instances.is_over(program, allocation):
+            host = decision.hosts.name(instance[1])
+            note = f"its run on {host} was interrupted, and is repeated once that host takes it"
+            decision.notes[instance] = Plain(note)
+        return allocation
 
     def is_outdated(
         self,

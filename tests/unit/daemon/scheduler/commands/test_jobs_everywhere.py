@@ -54,3 +54,30 @@ def test_the_next_run_does_not_report_an_earlier_one_of_an_absent_host(site):
     site.muster("drain", "h2")
     outcome, took_s = site.muster(*RUN, "0", "1")
     assert (outcome.code, took_s < 5.0, starts(site)) == (0, True, [2, 2, 1])
+
+
+@pytest.mark.parametrize("is_drained", [False, True])
+def test_a_run_that_awaits_its_retry_is_no_success(site, is_drained):
+    host = site.cluster.hosts[2]
+    if is_drained:
+        site.heap.at(3.0, site.cluster.change, Put(DRAINS + host.node, record_bytes(Drain())))
+    else:
+        site.heap.at(3.0, site.cluster.end_worker, host)
+    outcome, took_s = site.muster("run", "--retry", *RUN[1:], "0", "20")
+    assert (outcome.code, took_s < 40.0) == (1, True)
+    assert "job waits: its run on h2 was interrupted" in outcome.stderr
+    if is_drained:
+        site.muster("undrain", "h2")
+    else:
+        site.cluster.start_worker(host)
+    site.programs.run(30.0)
+    assert starts(site) == [1, 1, 2]
+    assert site.muster("ps")[0].out.count("done") == 3
+
+
+def test_a_run_that_is_retried_in_time_is_a_success(site):
+    host = site.cluster.hosts[2]
+    site.heap.at(3.0, site.cluster.end_worker, host)
+    site.heap.at(18.0, site.cluster.start_worker, host)
+    outcome, _ = site.muster("run", "--retry", *RUN[1:], "0", "20")
+    assert (outcome.code, starts(site)) == (0, [1, 1, 2])
