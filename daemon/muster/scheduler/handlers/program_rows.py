@@ -471,7 +471,8 @@ def _state(view: InstanceView, program: Program | None) -> str:
     # This version has run before: a job that is over, or a service that failed too often.
     if allocation.ended is not None and allocation.version == program.version:
         if is_over(program, allocation):
-            return "done" if allocation.ended.code == 0 else "failed"
+            ended = allocation.ended
+            return "failed" if ended.code != 0 or ended.why or ended.was_interrupted else "done"
         if allocation.has_given_up:
             return "failed"
     return "waiting"

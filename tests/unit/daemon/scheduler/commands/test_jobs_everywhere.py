@@ -81,3 +81,17 @@ def test_a_run_that_is_retried_in_time_is_a_success(site):
     site.heap.at(18.0, site.cluster.start_worker, host)
     outcome, _ = site.muster("run", "--retry", *RUN[1:], "0", "20")
     assert (outcome.code, starts(site)) == (0, [1, 1, 2])
+
+
+@pytest.mark.parametrize("limit", [(), ("--time-limit", "2s")])
+def test_a_run_that_is_cut_short_has_failed_even_if_it_exits_with_0(site, monkeypatch, limit):
+    """Many programs end like that after SIGTERM."""
+    end = site.cluster._exit
+    monkeypatch.setattr(site.cluster, "_exit", lambda *run: end(*run[:-1], 0))
+    if not limit:
+        drain = Put(DRAINS + site.cluster.hosts[2].node, record_bytes(Drain()))
+        site.heap.at(3.0, site.cluster.change, drain)
+    outcome, _ = site.muster("run", *limit, *RUN[1:], "0", "10")
+    assert outcome.code == 1
+    assert ("job on h0: " if limit else "job on h2: its run was interrupted") in outcome.stderr
+    assert site.muster("ps")[0].out.count("failed") == (3 if limit else 1)
