@@ -311,14 +311,18 @@ def test_a_rollout_says_that_the_hosts_for_its_snapshot_are_drained(monkeypatch)
     assert "for the rollback (h1, h2: the host is drained)" in outcome.stderr
 
 
-@pytest.mark.parametrize("pause_s", [0.0, 30.0])
-def test_a_volume_leaves_a_drained_host_although_its_replica_is_on_one(monkeypatch, pause_s):
+@pytest.mark.parametrize(("pause_s", "is_off"), [(0.0, False), (30.0, False), (30.0, True)])
+def test_a_volume_leaves_a_drained_host_although_its_replica_is_on_one(
+    monkeypatch, pause_s, is_off
+):
     site = running_first(monkeypatch, *VOLUME)
     hosts = site.hosts
     (home,) = site.running()
     (free,) = (hosts.names[x.node] for x in hosts.hosts if "web" not in hosts.disks[x.node])
     (replica,) = set(HOSTS) - {home, free}
     assert site.muster("drain", replica).code == 0
+    if is_off:
+        hosts.end_worker(next(x for x in hosts.hosts if hosts.names[x.node] == replica))
     site.run(pause_s)
     assert sum("web" in disk for disk in hosts.disks.values()) == 2, "a reboot needs no transfer"
     outcome = site.muster("drain", home)

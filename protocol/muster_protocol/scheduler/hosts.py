@@ -441,7 +441,7 @@ class Hosts:
         return loads if self._strategy == "weighted" else dict.fromkeys(loads, HostLoad())
 
     def drains(self, node: str) -> bool:
-        """`is_drained`, also for a host whose worker has ended."""
+        """`is_drained` for any node: False if it has no worker."""
         return NodeId(node) in self._by_node and self.is_drained(NodeId(node))
 
     def is_drained(self, node: NodeId) -> bool:

@@ -233,9 +233,10 @@ class Replicas:
         return [PlannedChange(Put(DATA + name, record, revision))]
 
     def _is_drained(self, node: str) -> bool:
-        """`Hosts.drains`, but not for a worker that only shuts down. No transfer should begin
-        then."""
-        return node in self._stored.drains and self._hosts.drains(node)
+        """Whether an operator has drained this host, which may be off by now. A worker that only
+        shuts down does not count, because no transfer should begin then."""
+        hosts = self._hosts
+        return node in self._stored.drains and (node not in hosts or hosts.drains(node))
 
     def _choose_receivers(
         self, instance: InstanceKey, program: Program, report: HostData, *, now: float
