@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import collections
 import contextlib
+import gc
 import os
 import random
 import threading
@@ -220,6 +221,7 @@ def test_a_client_works_after_its_block_and_in_other_loops_and_keeps_no_socket(d
         await client.kv.get("k")
         return client
 
+    gc.collect()  # the sockets of earlier tests must not close meanwhile
     before = sockets()
     client = asyncio.run(scenario())
     asyncio.run(client.kv.get("k"))

@@ -341,7 +341,7 @@ async def test_a_stream_has_a_status_for_an_early_error_and_a_line_for_a_late_on
     assert (await api.ask("GET /v1/watch")).status == 403
     for code in ("compacted", "unavailable"):
         answer = await api.ask("GET /v1/watch?after=3")
-        begin, end = map(json.loads, answer.body.splitlines())
+        begin, end = map(json.loads, filter(None, answer.body.splitlines()))  # without heartbeats
         assert (answer.status, begin) == (200, {"revision": 3, "changes": []})
         assert end["error"]["code"] == code
 

@@ -103,7 +103,7 @@ async def test_a_webhook_that_fails_says_why_and_not_its_url(
     route: str, why: str, hint: str
 ) -> None:
     with Inbox() as inbox:
-        sent = await send(0.3, webhook=inbox.url + route)
+        sent = await send(0.3 if route == "/slow" else 10.0, webhook=inbox.url + route)
     assert why in sent.why
     assert sent.why
     assert route not in sent.why
