@@ -62,7 +62,7 @@ import msgspec
 
 from muster_protocol.base.wire.framing import Decoder, encode
 from muster_protocol.base.wire.keepers import Eviction
-from muster_protocol.programs.reasons import Cause, Reason
+from muster_protocol.programs.reasons import Cause, Code, Reason, code_of
 from muster_protocol.programs.released_reasons import OF_END, received
 from muster_protocol.programs.terms import Terms
 from muster_protocol.types import HexId, MailAddress, UInt
@@ -720,6 +720,11 @@ class InstanceEnd(Record, frozen=True, kw_only=True):
     @property
     def reason(self) -> Reason:
         return received(self.why, self.cause, OF_END)
+
+    @property
+    def was_cut_short(self) -> bool:
+        """muster has ended this run. Many programs answer SIGTERM with exit code 0 all the same."""
+        return self.was_interrupted or code_of(self.reason) is Code.TIME_LIMIT
 
 
 class Origin(Record, frozen=True, kw_only=True):

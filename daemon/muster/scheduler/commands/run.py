@@ -328,15 +328,14 @@ def _finish(context: Context, result: ProgramsResult, printer: JobPrinter | None
         context.show(result, views.programs)
     else:
         is_complete = printer.finish(ends)
-    worst = next((ended for ended in ends if ended.code != 0), None)
-    # A run that was cut short has failed, even if it has answered SIGTERM with exit code 0.
-    worst = worst or next((ended for ended in ends if ended.why or ended.was_interrupted), ends[0])
+    failed = [each.ended for each in row.copies if each.ended and each.state == "failed"]
+    worst = next((ended for ended in ends if ended.code != 0), (failed or ends)[0])
     reason = worst.why or ("its run was interrupted" if worst.was_interrupted else "")
     if reason:
         context.terminal.error(f"{row.name} on {worst.node}: {reason}")
     if worst.code != 0 and (hint := file_hint(row.program)):
         context.terminal.note(hint)
-    if worst.code is None or (worst.code == 0 and (reason or not is_complete)):
+    if worst.code is None or (worst.code == 0 and (failed or not is_complete)):
         return Exit.FAILED
     return worst.code if worst.code >= 0 else 128 - worst.code
 

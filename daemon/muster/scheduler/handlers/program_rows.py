@@ -472,7 +472,7 @@ def _state(view: InstanceView, program: Program | None) -> str:
     if allocation.ended is not None and allocation.version == program.version:
         if is_over(program, allocation):
             ended = allocation.ended
-            return "failed" if ended.code != 0 or ended.why or ended.was_interrupted else "done"
+            return "failed" if ended.code != 0 or ended.was_cut_short else "done"
         if allocation.has_given_up:
             return "failed"
     return "waiting"

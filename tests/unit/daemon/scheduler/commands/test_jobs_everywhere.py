@@ -6,6 +6,8 @@ import signal
 
 import pytest
 
+from muster_protocol.programs import exchange
+from muster_protocol.programs.reasons import Plain
 from muster_protocol.programs.records import DRAINS, Drain, record_bytes
 from muster_protocol.store.commands import Put
 from testkit.program_site import Site
@@ -95,3 +97,12 @@ def test_a_run_that_is_cut_short_has_failed_even_if_it_exits_with_0(site, monkey
     assert outcome.code == 1
     assert ("job on h0: " if limit else "job on h2: its run was interrupted") in outcome.stderr
     assert site.muster("ps")[0].out.count("failed") == (3 if limit else 1)
+
+
+def test_a_run_that_has_ended_by_itself_keeps_its_exit_code(site, monkeypatch):
+    """It may leave a process behind, such as gpg-agent."""
+    why = Plain("its background processes were killed")
+    exited = exchange.Exited
+    monkeypatch.setattr(exchange, "Exited", lambda epoch, code, *_: exited(epoch, code, why))
+    outcome, _ = site.muster(*RUN, "0", "1")
+    assert (outcome.code, why in outcome.stderr) == (0, True), outcome.stderr
