@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import time
+import weakref
 from typing import NamedTuple
 
 import asyncpg
@@ -46,7 +47,8 @@ class Clients(contextlib.ExitStack):
             finally:
                 connection.terminate()
 
-        return asyncio.run(ask())
+        with contextlib.closing(_Loop()) as loop:
+            return loop.run_until_complete(ask())
 
     def judge(self, primary, floating):
         """No confirmed commit is lost, and two servers have never confirmed at once."""
@@ -63,12 +65,31 @@ class Clients(contextlib.ExitStack):
             assert is_alone, f"two servers have confirmed at once: {commit} after {firsts}"
 
 
+class _Loop(asyncio.SelectorEventLoop):
+    """It closes its sockets. After a refused login, asyncpg only begins the shutdown of TLS."""
+
+    def __init__(self):
+        super().__init__()
+        self._opened = weakref.WeakSet()
+
+    async def create_connection(self, *args, **options):
+        transport, protocol = await super().create_connection(*args, **options)
+        self._opened.add(transport)
+        return transport, protocol
+
+    def close(self):
+        for transport in self._opened:
+            transport.abort()
+        self.run_until_complete(asyncio.sleep(0))  # the sockets close in the next turn
+        super().close()
+
+
 class _Session:
     """A connection that opens again after it has broken."""
 
     def __init__(self, **login):
         self._login = login
-        self._loop = asyncio.new_event_loop()
+        self._loop = _Loop()
         self._connection = None
 
     def commit(self, token):
@@ -92,5 +113,4 @@ class _Session:
     def close(self):
         if self._connection is not None:
             self._connection.terminate()
-        self._loop.run_until_complete(asyncio.sleep(0))  # the socket closes in the next turn
         self._loop.close()
