@@ -119,6 +119,9 @@ def pair(request, lab):
     images.load([back], BASE)
 
     # Like a host with several addresses, the front does not connect from the cluster's by default.
+    # Without `advertise`, its daemon would follow the new route, and take the second address.
+    front.configure("node", advertise=front.address)
+    front.run("systemctl restart musterd")
     second = f"{lab.lan.network}.200"
     front.run(f"ip address add {second}/24 dev eth0")
     front.run(f"ip route add {back.address} dev eth0 src {second}")
