@@ -25,13 +25,19 @@ async def test_only_a_member_that_is_gone_is_forgotten(autojump_clock: object) -
         one, _, three = cluster.nodes
         with pytest.raises(
             Refused, match="n3 is alive: only failed or stopped members can be forgotten"
-        ):
+        ) as refused:
             await ask(one, "forget", node="n3")
+        assert not refused.value.details
         with pytest.raises(Refused, match="n1 is alive"):
             await ask(one, "forget", node="n1")
         gone = three.me
         await cluster.crash(three)
         state = lambda: next(v.state for v in one.running.members() if v.id == gone)  # noqa: E731 (one line of meaning)
+        for seen in (MemberState.ALIVE, MemberState.SUSPECT):
+            await cluster.until(lambda seen=seen: state() is seen)
+            with pytest.raises(Refused, match=f"n3 is {seen.name.lower()}") as refused:
+                await ask(one, "forget", node="n3")
+            assert refused.value.details == {"temporary": True}
         await cluster.until(lambda: state() is MemberState.FAILED)
         await ask(one, "forget", node="n3")
         await cluster.until(lambda: state() is MemberState.LEFT)

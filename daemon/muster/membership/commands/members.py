@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
@@ -18,6 +19,10 @@ if TYPE_CHECKING:
 
     from muster.control.cli.parser import Parser
     from muster_protocol.control.methods import InfoResult, MemberRow, MembersResult
+
+FAILURE_TIMEOUT_S: Final = 60.0
+"""How long `muster forget` waits until a member that does not answer counts as failed."""
+POLL_INTERVAL_S: Final = 0.5
 
 STATES = ("alive", "suspect", "failed", "stopped", "left")
 MEMBERS_EXAMPLES = """
@@ -112,8 +117,20 @@ def _forget_arguments(parser: Parser) -> None:
 
 
 def _forget(args: argparse.Namespace, context: Context) -> int:
-    context.show(context.client.admin.forget(args.node, force=args.force), render.done)
-    return 0
+    from muster.client.errors import Conflict
+    from muster_protocol.control.connection import TEMPORARY
+
+    deadline = time.monotonic() + FAILURE_TIMEOUT_S
+    while True:
+        try:
+            result = context.client.admin.forget(args.node, force=args.force)
+        except Conflict as error:
+            if not error.details.get(TEMPORARY) or time.monotonic() > deadline:
+                raise
+            time.sleep(POLL_INTERVAL_S)  # the daemon has no request that waits for a failure
+        else:
+            context.show(result, render.done)
+            return Exit.OK
 
 
 LEAVE_EXAMPLES = """

@@ -6,11 +6,13 @@ methods decide nothing and keep no state. This holds for all modules of this fol
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from muster.base.net.peers import CONNECTION_ERRORS
 from muster.blobs.handlers.maintenance import why_blobs_need
 from muster.control.requests import Audit, Caller, Handlers
 from muster.health.handlers.status import status_of
@@ -21,11 +23,11 @@ from muster.runtime.directives import Invoke
 from muster.store.handlers.partitions import observe_partition
 from muster.store.handlers.stored_records import REQUEST_TIMEOUT_S, consistency_of
 from muster.version import __version__
-from muster_protocol.base.wire.hello import MAJOR_VERSION, MINOR_MAX
+from muster_protocol.base.wire.hello import MAJOR_VERSION, MINOR_MAX, Purpose
 from muster_protocol.base.wire.membership import MemberState
 from muster_protocol.base.wire.raft import SeatRequest
 from muster_protocol.control import methods as m
-from muster_protocol.control.connection import PROTOCOL_MAJOR, PROTOCOL_MINOR
+from muster_protocol.control.connection import PROTOCOL_MAJOR, PROTOCOL_MINOR, TEMPORARY
 from muster_protocol.control.failover import LeaseState
 from muster_protocol.control.store import PartitionResult
 from muster_protocol.errors import OutcomeUnknown, Refused, UsageError
@@ -37,6 +39,9 @@ if TYPE_CHECKING:
     from muster.node.node import Node
 
 FORGETTABLE: Final = (MemberState.FAILED, MemberState.STOPPED)
+
+PROBE_TIMEOUT_S: Final = 1.0
+"""A member that runs accepts a connection within this time. If not, a refusal is only repeated."""
 
 SHARED_HAND_OVER_TIMEOUT_S: Final = 5.0
 """How long a node that leaves waits until another one has its shared data."""
@@ -130,19 +135,29 @@ class ClusterHandlers(Handlers[Ports]):
     async def forget(self, params: m.ForgetParams, caller: Caller) -> m.DoneResult:
         failure = self._failure()
         node = failure.find(params.node)
-        state = next(member.state for member in failure.swim.members() if member.id == node)
-        if node == self._node.me or state not in FORGETTABLE:
-            raise Refused(
-                "conflict",
-                f"{params.node} is {state.name.lower()}: only failed or stopped members "
-                "can be forgotten",
-            )
+        member = next(member for member in failure.swim.members() if member.id == node)
+        if node == self._node.me or member.state not in FORGETTABLE:
+            state = member.state.name.lower()
+            reason = f"{params.node} is {state}: only failed or stopped members can be forgotten"
+            is_failing = node != self._node.me and await self._is_failing(member)
+            raise Refused("conflict", reason, {TEMPORARY: True} if is_failing else None)
         if not params.force and (reason := await why_blobs_need(self._node, node)):
             fix = f"start {params.node} again, or use --force to lose what only it has"
             raise Refused("conflict", f"{reason}: {fix}")
         failure.forget(node)
         self._audit.command(caller, "forget", {"node": node})
         return m.DoneResult(message=f"{params.node} is forgotten; it is now listed as left")
+
+    async def _is_failing(self, member: MemberView) -> bool:
+        """Whether gossip may soon declare a member failed. A host that has just been switched off
+        still counts as alive, until its turn for a probe comes."""
+        if member.state is not MemberState.ALIVE:
+            return member.state is MemberState.SUSPECT
+        with self._node.clock.move_on_after(PROBE_TIMEOUT_S), suppress(*CONNECTION_ERRORS):
+            connection = await self._node.streams.dial(member.id, member.address, Purpose.PROBE)
+            await connection.aclose()
+            return False
+        return True
 
     async def version(self, _params: m.NoParams, _caller: Caller) -> m.VersionResult:
         return m.VersionResult(

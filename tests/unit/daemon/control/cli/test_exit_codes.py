@@ -9,6 +9,7 @@ import pytest
 
 from muster.client.calls import unreachable
 from muster.control.cli.context import exit_of
+from muster_protocol.control.bases import DoneResult
 from muster_protocol.control.connection import Code, Failure
 from muster_protocol.control.store import PartitionResult
 from muster_protocol.errors import IdentityError
@@ -156,6 +157,14 @@ def test_9_when_the_outcome_is_no_longer_remembered(daemon: FakeDaemon) -> None:
     assert outcome.code == 9
     assert "hint: look" in outcome.stderr
     assert len(daemon.params("kv.put")) == 1
+
+
+def test_8_only_for_a_member_that_is_not_about_to_fail(daemon: FakeDaemon, monkeypatch) -> None:
+    monkeypatch.setattr("muster.membership.commands.members.POLL_INTERVAL_S", 0.0)
+    suspect = Failure(0, Code.CONFLICT, "web3 is suspect", details={"temporary": True})
+    alive = refusal(Code.CONFLICT, "web3 is alive")
+    daemon.answers("forget", suspect, alive, suspect, DoneResult(message="web3 is forgotten"))
+    assert [at(daemon, "forget", "web3").code for _ in range(2)] == [8, 0]
 
 
 def test_9_when_a_command_was_lost(daemon: FakeDaemon) -> None:
