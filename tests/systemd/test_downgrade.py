@@ -3,6 +3,7 @@
 import pytest
 
 from hostkit import faults, packages
+from hostkit.waiting import until
 from systemd import earlier, workload
 from systemd.admin import ADDRESS, is_active
 from testkit.releases import RELEASES, since
@@ -22,6 +23,8 @@ def test_a_downgrade_loses_no_request(lab, release):
                     host.run(f"{DOWNGRADE} {host.take(package)}")
                 assert is_active(host, "muster-keeper") == has_keeper
                 earlier.restart_worker(host)
+            # Commands wait for a starting worker only from cluster version 8 on.
+            until(lambda: len(host.json("muster ps")["hosts"]) == 3, "the worker does not report")
             host.run(f"muster move service --to {host}")
             ledger.next_answer("service")
             assert host.has_address(ADDRESS)
