@@ -9,6 +9,7 @@ import re
 import sys
 import textwrap
 from pathlib import Path
+from unittest import mock
 
 import anyio
 import msgspec
@@ -21,7 +22,6 @@ from testkit.transcripts import matches
 pytestmark = [pytest.mark.integration, pytest.mark.quick]
 
 ROOT = Path(__file__).parents[2]
-sys.path.append(str(ROOT / "scripts"))
 
 PAGES = (
     "docs/python/client-library.md",
@@ -35,7 +35,9 @@ PRINTED = re.compile(r"^ *print\(.*\) +# (.*)$", re.MULTILINE)
 
 def run(block: str, way: str) -> None:
     """Run one example in a way: "asyncio", "trio" or "blocking"."""
-    from client_methods import without_async
+    # Left in the path, scripts/deviations.py would hide the folder tests/deviations.
+    with mock.patch.object(sys, "path", [*sys.path, str(ROOT / "scripts")]):
+        from client_methods import without_async
 
     names = {"muster": muster, "msgspec": msgspec}
     if block.startswith("import"):
