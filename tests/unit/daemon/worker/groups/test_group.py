@@ -19,7 +19,7 @@ from muster_protocol.programs.exchange import Described, HealthChecked, Killed, 
 from muster_protocol.programs.members import digests_of
 from muster_protocol.programs.reasons import Code, code_of
 from muster_protocol.programs.records import Allocation, Health, InstanceEnd, Program, Task
-from muster_protocol.scheduler.instances import FAILURES_PER_HOST, freed
+from muster_protocol.scheduler.instances import FAILURES_MAX, FAILURES_PER_HOST, freed
 
 NAS = "mnt-nas.mount"
 DB = "redis"
@@ -489,3 +489,22 @@ async def test_a_side_member_fails_a_group_that_cannot_start_without_it(autojump
     await crash_for_an_hour(host, "mailer")
     assert not host.group.is_up.is_set()
     assert host.ended.why == "mailer failed 10 times in a row"
+
+
+@pytest.mark.parametrize(
+    ("is_alone", "failures", "may_overlap", "expected"),
+    [
+        (False, 0, False, False),
+        (True, FAILURES_MAX - 2, False, True),
+        (True, FAILURES_MAX - 1, False, False),
+        (False, 0, True, True),
+    ],
+)
+def test_a_sick_member_needs_the_leader_if_its_end_would_stop_the_group(
+    is_alone, failures, may_overlap, expected
+):
+    run = order((replace(MEMBERS[2], restarts_alone=is_alone),))
+    run = replace(run, task=replace(run.task, may_overlap=may_overlap))
+    member = Member(run, WEB, Shared(), lambda *_: None)
+    member.failures = failures
+    assert member.restarts_without_leader is expected
