@@ -1,4 +1,4 @@
-"""What the leader wants from one session of a worker. `programs.orders` says how that travels."""
+"""The leader's orders for one session of a worker. `programs.orders` says how they travel."""
 
 from __future__ import annotations
 

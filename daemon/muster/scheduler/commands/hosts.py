@@ -279,7 +279,7 @@ def _undrain_arguments(parser: Parser) -> None:
 
 
 class _Drain(NamedTuple):
-    """What a drain has found before it began. `bound`: the programs whose data only its host has.
+    """The programs as they were before a drain. `bound`: those whose data only its host has.
     `databases`: those that have to commit without the host."""
 
     listed: ProgramsResult
@@ -311,7 +311,7 @@ def _without_replica(context: Context, host: str) -> tuple[ProgramsResult, list[
 def _warnings(
     context: Context, host: str, listed: ProgramsResult, bound: list[str]
 ) -> Iterator[tuple[str, str]]:
-    """What speaks against a drain, each with its question; "" if there is none."""
+    """The warnings about a drain, each with its question; "" if it asks none."""
     for row in listed.hosts:
         if row.name == host and row.homeless:
             lack = f"no other host has enough {row.lacking or 'memory'}"
