@@ -56,12 +56,16 @@ def haproxy(directory: Path) -> Iterator[int]:
         socket.create_server(("127.0.0.1", 0)) as ask,
         socket.create_server(("127.0.0.1", 0)) as web,
     ):
+        descriptors = ask.fileno(), web.fileno()
         text = config.configuration(
-            wait_s=1, ask_descriptor=ask.fileno(), log_descriptor=1, closed_port=1, connections=30
+            wait_s=1,
+            ask_descriptor=ask.fileno(),
+            log_descriptor=1,
+            closed_port=1,
+            connections=30 + max(descriptors),  # HAProxy derives its highest descriptor from this
         )
         text = text.replace(f"unix@{config.TRAFFIC_SOCKET} mode 600", f"fd@{web.fileno()}")
         (directory / "cfg").write_text(text)
-        descriptors = ask.fileno(), web.fileno()
         port = web.getsockname()[1]
         process = subprocess.Popen(
             ["haproxy", "-db", "-f", "cfg"], cwd=directory, pass_fds=descriptors
