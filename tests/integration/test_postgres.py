@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import json
 import os
 import re
 import shutil
+import signal
 import socket
 import subprocess
 import sys
@@ -141,6 +143,68 @@ def test_after_a_crash_of_patroni_only_the_successor_confirms_commits(hosts: Loc
     assert postmaster.is_running()
 
 
+def test_a_database_repairs_or_reports_what_patroni_overlooks(hosts: LocalCluster) -> None:
+    muster = functools.partial(run_muster, hosts)
+
+    def sql(statement: str) -> str:
+        return muster("postgres psql db -- -Atq -c", statement).strip()
+
+    def status() -> dict:
+        argv = [*MUSTER, "--socket", hosts.nodes[1].socket, "--json", "postgres", "status"]
+        return json.loads(subprocess.run(argv, capture_output=True, check=False).stdout)[
+            "databases"
+        ][0]
+
+    def await_problem(text: str) -> None:
+        wait_for(lambda: any(text in each for each in status()["problems"]), 90, f"no {text!r}")
+
+    def await_standbys() -> None:
+        count = "SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming'"
+        wait_for(lambda: not status()["problems"] and sql(count) == "2", 120, "they do not stream")
+
+    muster("postgres create db")
+    limits = "SELECT array_agg(rolconnlimit ORDER BY oid) FROM pg_roles WHERE rolname ~ 'shop|blog'"
+    muster("postgres add db shop")
+    assert sql(limits) == "{-1}"
+    muster("postgres add db blog")
+    assert sql(limits) == "{77,77}"
+    sql("ALTER ROLE blog CONNECTION LIMIT 50")
+
+    # The roles of another cluster arrive, and the slots are lost.
+    sql(
+        "ALTER ROLE replicator NOLOGIN PASSWORD 'of-the-old-cluster';"
+        "SELECT pg_terminate_backend(pid, 30000) FROM pg_stat_replication;"
+        "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE NOT active"
+    )
+    await_standbys()
+    assert sql(limits) == "{77,50}"
+
+    sockets = sql("SHOW unix_socket_directories")
+    with contextlib.ExitStack() as sessions:
+        for user, count, text in (("shop", 77, "for role"), ("blog", 20, "slots are reserved")):
+            for _ in range(count):
+                session = sessions.enter_context(socket.socket(socket.AF_UNIX))
+                session.connect(f"{sockets}/.s.PGSQL.5432")
+                login = f"\0\3\0\0user\0{user}\0\0".encode()
+                session.sendall((len(login) + 4).to_bytes(4) + login)
+            await_problem(text)
+        assert "accepts no new connections" in muster("postgres status", code=1)
+        assert sql("SELECT 'the operator gets in'")
+    await_standbys()
+
+    hung = status()["primary"]
+    data = Path(sql("SHOW data_directory"))
+    os.kill(int((data / "postmaster.pid").read_text().split()[0]), signal.SIGSTOP)
+    wait_for(lambda: status()["primary"] not in ("", hung), 120, "the hung primary keeps its role")
+    await_standbys()
+
+    muster("postgres ctl db -- edit-config --force --pg shared_preload_libraries=typo")
+    wait_for(lambda: "typo" in (data / "postgresql.conf").read_text(), 60, "it is not written")
+    os.kill(int((data / "postmaster.pid").read_text().split()[0]), signal.SIGINT)
+    await_problem('could not access file "typo"')
+    assert "needs a new clone" not in muster("logs db -n 100000")
+
+
 @pytest.fixture
 def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Place:
     """The environment of a server, without a cluster."""
@@ -168,6 +232,25 @@ def test_the_end_of_the_wal_is_found_among_preallocated_segments(place: Place) -
         with (place.data / f"pg_wal/{1:08X}{1:08X}{number:08X}").open("wb") as segment:
             segment.truncate(2**20)
     assert copies.wal_end(place) == (1, int(checkpoint, 16))
+
+
+def test_a_trial_tells_a_mistyped_setting_from_damaged_data(place: Place) -> None:
+    def why_no_start() -> str:
+        script = (
+            "import os; from muster.postgres.server import place, trial;"
+            "print(trial.why_no_start(place.Place(os.environ), '127.0.0.1'), end='')"
+        )
+        network = "unshare", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "-"
+        return run_tool(*network, *AS_POSTGRES, sys.executable, "-c", script)
+
+    run_tool(*AS_POSTGRES, "initdb", "--no-sync")
+    (place.data / "global/pg_control").write_text("damage")
+    assert why_no_start() == ""
+    for name in ("postgresql.auto.conf", "postgresql.conf"):
+        (place.data / "postgresql.auto.conf").write_text("")
+        (place.data / name).write_text("shared_preload_libraries = 'typo'\n")
+        assert '"typo"' in why_no_start()
+    assert not list(place.directory.glob("trial")), "it leaves its directory behind"
 
 
 @pytest.mark.usefixtures("place")

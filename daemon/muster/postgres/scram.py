@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import hashlib
 import hmac
+import re
 from typing import Final
 
 ITERATIONS: Final = 4_096
@@ -19,3 +20,9 @@ def verifier(password: str, salt: bytes) -> str:
     server = hmac.digest(salted, b"Server Key", "sha256")
     parts = (base64.b64encode(each).decode() for each in (salt, stored, server))
     return "SCRAM-SHA-256${}:{}${}:{}".format(ITERATIONS, *parts)
+
+
+def is_verifier_of(password: str, stored: str) -> bool:
+    """Whether `verifier` has made this hash of this password."""
+    found = re.match(r"SCRAM-SHA-256\$\d+:([\w+/]{22}==)\$", stored)
+    return found is not None and stored == verifier(password, base64.b64decode(found[1]))

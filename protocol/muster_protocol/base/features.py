@@ -108,6 +108,7 @@ AWAITED_MIGRATIONS = Feature("the wait for a migration that a release drops", wo
 ABANDONED_CLAIMS = Feature("a wait for a lock ends with its HTTP request", control_minor=8)
 STAGED_IMPORTS = Feature("an interrupted `muster state import` leaves large agents whole", 8)
 STARTING_HOSTS = Feature("commands and trials wait for hosts that are starting", 8)
+SERVER_FAULTS = Feature("a database that refuses connections is a problem", 8)
 
 STOP_REQUESTS = Feature("asking the leader whether a node may stop", peer_version=1)
 CANCELLED_CALLS = Feature("`CancelCall`", peer_version=3)

@@ -42,7 +42,8 @@ class DatabaseParams(Params, frozen=True, kw_only=True):
 class ServerRow(Result, frozen=True, kw_only=True):
     """One server. `role`: primary, standby, starting, waiting or down. `replication`: synchronous,
     streaming, behind, or "" if it does not stream. `instance`: for `muster exec`. `is_cut_off`:
-    it cannot reach another server."""
+    it cannot reach another server. `fault`: cannot-start, cannot-stream, refuses-all (new
+    connections) or refuses-one (application), with PostgreSQL's message in `note`; or ""."""
 
     node: str
     role: str
@@ -50,6 +51,7 @@ class ServerRow(Result, frozen=True, kw_only=True):
     timeline: int = 0
     instance: str = ""
     is_cut_off: bool = False
+    fault: str = ""
     note: str = ""
 
 

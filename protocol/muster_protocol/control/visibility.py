@@ -34,7 +34,7 @@ OUTSIDE: Final = "a problem outside your grants"
 PROGRAM_PROBLEMS: Final = (
     *("program", "data", "rollout", "moved", "target", "image", "quota"),
     *("route", "certificate", "blobs", "database", "standby", "patroni"),
-    *("database-port", "database-disk", "database-archive"),
+    *("database-port", "database-disk", "database-archive", "database-clients"),
 )
 """The keys of these problems name a program after their colon."""
 

@@ -138,8 +138,48 @@ def _of_late_standbys(
     report = reports.get(host)
     if report is not None and not report.is_serving:
         return "standby", Severity.WARNING, f"{subject} is not ready: {report.note}", logs
+    if report is not None and report.fault == "cannot-stream":
+        return "standby", Severity.WARNING, f"{subject} does not stream: {report.note}", logs
     fix = f"{logs}; if that host is gone: muster postgres replace {name} {host} NEW"
     return "standby", Severity.WARNING, f"{subject} is {'behind' if report else 'down'}", fix
+
+
+def _first_fault(reports: Mapping[str, Report]) -> str:
+    """The end of a sentence, with PostgreSQL's message."""
+    faults = (f" ({host}: {each.note})" for host, each in sorted(reports.items()) if each.fault)
+    return next(faults, "")
+
+
+def _of_refusal(name: str, host: str, report: Report, *, is_outage: bool) -> Finding:
+    whose = "an application's" if report.fault == "refuses-one" else "new"
+    text = f"the database {name} refuses {whose} connections on {host}: {report.note}"
+    fix = f"muster logs {name}; if it is full, shrink the clients' pools or raise max_connections"
+    if is_outage:
+        return NO_COMMITS, Severity.ERROR, text, fix
+    return "database-clients", Severity.WARNING, text, fix
+
+
+def _of_servers(name: str, reports: Mapping[str, Report]) -> Iterator[Finding]:
+    """The problems that stop no commits."""
+    subject = f"the database {name}"
+    primary = primary_of(reports)
+    refusing = [
+        host
+        for host, each in sorted(reports.items())
+        if each.fault == "refuses-one" or (each.fault == "refuses-all" and host != primary)
+    ]
+    if refusing:
+        yield _of_refusal(name, refusing[0], reports[refusing[0]], is_outage=False)
+    if any(each.is_paused for each in reports.values()):
+        text = f"{subject} does not fail over, because Patroni is paused"
+        yield "patroni", Severity.WARNING, text, f"muster postgres ctl {name} resume"
+    if primary and reports[primary].is_archive_late:
+        text = f"{subject} fills its disk with WAL that is not archived"
+        yield "database-archive", Severity.WARNING, text, f"muster logs {name}"
+    if low := sorted(host for host, each in reports.items() if each.is_disk_low):
+        text = f"the disk of {subject} is almost full on {', '.join(low)}"
+        fix = "free space, but never delete files in pg_wal"
+        yield "database-disk", Severity.WARNING, text, fix
 
 
 def findings(overview: Overview, name: str, names: Names) -> Iterator[Finding]:
@@ -153,7 +193,7 @@ def findings(overview: Overview, name: str, names: Names) -> Iterator[Finding]:
     logs = f"muster logs {name}"
     drained = [host for host in hosts if host in _drained(overview, names)]
     cure = f"muster undrain {drained[0]}, or see {logs}" if drained else logs
-    if closed := next(iter(closed_ports(reports).values()), ""):
+    if closed := next(iter(closed_ports(reports).values()), ""):  # it may cause what follows
         fix = "if that server runs, let the firewalls pass this port between all its hosts"
         yield "database-port", Severity.WARNING, f"the server of {subject} on {closed}", fix
     if not database.generation and isinstance(reason := founding(database, hosts, reports), str):
@@ -162,26 +202,16 @@ def findings(overview: Overview, name: str, names: Names) -> Iterator[Finding]:
         fix = fix if database.has_begun or database.awaits_backup else f"muster explain {name}"
         yield NO_COMMITS, Severity.ERROR, f"{subject} has no primary: {reason}", fix
     elif not primary:
-        yield NO_COMMITS, Severity.ERROR, f"{subject} has no primary", cure
-    elif "synchronous" not in standbys.values():
-        text = f"{subject} has no synchronous standby: commits wait"
+        text = f"{subject} has no primary{_first_fault(reports)}"
         yield NO_COMMITS, Severity.ERROR, text, cure
+    elif "synchronous" not in standbys.values():
+        text = f"{subject} has no synchronous standby: commits wait{_first_fault(reports)}"
+        yield NO_COMMITS, Severity.ERROR, text, cure
+    elif reports[primary].fault == "refuses-all":
+        yield _of_refusal(name, primary, reports[primary], is_outage=True)
     elif late := [x for x in hosts if x != primary and standbys.get(x, "behind") == "behind"]:
         yield _of_late_standbys(name, late, reports, drained)
-    if any(each.is_paused for each in reports.values()):
-        text = f"{subject} does not fail over, because Patroni is paused"
-        yield "patroni", Severity.WARNING, text, f"muster postgres ctl {name} resume"
-    if primary and reports[primary].is_archive_late:
-        text = f"{subject} fills its disk with WAL that is not archived"
-        yield "database-archive", Severity.WARNING, text, logs
-    if low := sorted(host for host, each in reports.items() if each.is_disk_low):
-        text = f"the disk of {subject} is almost full on {', '.join(low)}"
-        yield (
-            "database-disk",
-            Severity.WARNING,
-            text,
-            "free space, but never delete files in pg_wal",
-        )
+    yield from _of_servers(name, reports)
 
 
 def _drained(overview: Overview, names: Names) -> list[str]:

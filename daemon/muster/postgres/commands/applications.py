@@ -11,6 +11,7 @@ from muster.control.cli.context import Context, Exit
 from muster.postgres.commands import servers
 from muster.postgres.commands.creating import declared_programs
 from muster.postgres.server.place import PSQL
+from muster.postgres.server.repairs import SET_LIMITS
 from muster.scheduler.commands import retries
 from muster.scheduler.commands.declaring import declared, from_table
 from muster.scheduler.commands.export_tables import mismatch, table_of
@@ -31,13 +32,14 @@ ALTER ROLE "{name}" LOGIN PASSWORD '{verifier}';
 """
 
 CREATE: Final = """
-SELECT 'CREATE ROLE "{name}" LOGIN' WHERE to_regrole('"{name}"') IS NULL \\gexec
+SELECT 'CREATE ROLE "{name}" LOGIN; ALTER ROLE "{name}" SET muster.connection_limit = -1'
+    WHERE to_regrole('"{name}"') IS NULL \\gexec
 SELECT 'CREATE DATABASE "{name}" OWNER "{name}" {options}'
     WHERE NOT EXISTS (SELECT FROM pg_database WHERE datname = '{name}') \\gexec
 REVOKE ALL ON DATABASE "{name}" FROM PUBLIC;
 GRANT ALL ON DATABASE "{name}" TO "{name}";
 """
-"""Repeating this changes nothing."""
+"""Repeating this changes nothing. The setting lets the primary limit the role's connections."""
 
 CHECK_LOCALE: Final = """
 \\set VERBOSITY terse
@@ -99,7 +101,7 @@ def add(args: argparse.Namespace, context: Context) -> int:
         if not args.replace:
             context.client.call("postgres.give", program=name, secret=secret, dry_run=True, **which)
     row = servers.until(context, args.name, lambda each: each.is_writable)
-    script = creation_script(args.database, args.locale, row.version)
+    script = creation_script(args.database, args.locale, row.version) + SET_LIMITS
     servers.run_beside(context, row, row.primary, PSQL, pieces=[script.encode()])
     if not args.programs:
         return _show_without_password(context, row, args.database)

@@ -15,7 +15,13 @@ from muster_protocol.control.postgres import DatabaseRow, DatabasesResult
 def status(args: argparse.Namespace, context: Context) -> int:
     result = servers.databases(context, args.name or "")
     context.show(result, _view)
-    return Exit.OK if all(row.is_writable for row in result.databases) else Exit.FAILED
+    return Exit.OK if all(map(_is_usable, result.databases)) else Exit.FAILED
+
+
+def _is_usable(row: DatabaseRow) -> bool:
+    """Whether a new client can commit."""
+    primaries = (each for each in row.servers if each.node == row.primary)
+    return row.is_writable and all(each.fault != "refuses-all" for each in primaries)
 
 
 def show(context: Context, row: DatabaseRow) -> int:
@@ -26,14 +32,15 @@ def show(context: Context, row: DatabaseRow) -> int:
 def _view(result: DatabasesResult) -> list[Block]:
     blocks: list[Block] = []
     for row in result.databases:
-        state = "accepts commits" if row.is_writable else "accepts no commits"
+        lack = "accepts no new connections" if row.is_writable else "accepts no commits"
+        state = "accepts commits" if _is_usable(row) else lack
         title = f"{row.name} (PostgreSQL {row.version}) {'is stopped' if row.is_stopped else state}"
         cells = [
             [each.node, each.role, each.replication or "-", str(each.timeline or "-"), each.note]
             for each in row.servers
         ]
         blocks += [
-            Styled(title, "good" if row.is_writable else "bad"),
+            Styled(title, "good" if _is_usable(row) else "bad"),
             Table(["HOST", "ROLE", "REPLICATION", "TIMELINE", "NOTE"], cells),
             *(line for text, fix in row.problems.items() for line in (text, f"  next: {fix}")),
             row.url,

@@ -49,7 +49,7 @@ def until(context: Context, name: str, is_done: Callable[[DatabaseRow], object])
         if row.is_stopped:
             raise waiting.NotDone(f"the database {name} is stopped", f"muster start {name}")
         starting = [each for each in row.servers if each.role == "starting" and not each.is_cut_off]
-        is_cloning = row.primary and starting
+        is_cloning = row.primary and not all(each.fault for each in starting)
         if waiting.now() - began > (CLONE_TIMEOUT_S if is_cloning else STALL_TIMEOUT_S):
             reason = next(iter(row.problems), f"the database {name} is not ready")
             raise waiting.NotDone(reason, f"muster postgres status {name}")

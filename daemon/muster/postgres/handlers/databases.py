@@ -64,6 +64,7 @@ class DatabaseHandlers(LeaderHandlers):
                 timeline=report.timeline,
                 instance=instances[host].slot,
                 is_cut_off=host in closed_ports(reports),
+                fault=report.fault,
                 note=report.note,
             )
 

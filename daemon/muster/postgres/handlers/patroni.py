@@ -12,6 +12,7 @@ from muster.control.requests import Caller, Handlers
 from muster.postgres.handlers.stored import StoredDatabase
 from muster.scheduler.handlers.ports import ProgramHandlerContext
 from muster.store.handlers.stored_records import consistency_of
+from muster_protocol.base import features
 from muster_protocol.base.wire.membership import MemberState
 from muster_protocol.control import postgres as p
 from muster_protocol.errors import Refused
@@ -33,6 +34,8 @@ class PatroniHandlers(Handlers[ProgramHandlerContext]):
             database = await stored.read()
             epochs = await stored.epochs()
             report = replace(params.report, epoch=epochs.get(host, 0))
+            if not features.SERVER_FAULTS.in_cluster(self._node.cluster_version()):
+                report = replace(report, fault="")
             database = g.with_report(database, host, report)
             database = replace(database, reports=database.current(epochs), hosts=stored.program.on)
             plan = g.founding(database, stored.program.on, database.reports)

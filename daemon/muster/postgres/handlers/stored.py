@@ -42,6 +42,9 @@ PATRONI_CONFIG: Final = {
         "use_pg_rewind": True,
         "remove_data_directory_on_rewind_failure": True,
         "parameters": {
+            # Applications get 97, as by default. Patroni, muster and an operator keep the rest.
+            "max_connections": 107,
+            "superuser_reserved_connections": 10,
             "wal_sender_timeout": "5s",
             "wal_receiver_timeout": "5s",
             # Commits wait for the first standby, which fails until a new primary has its slot.

@@ -14,8 +14,7 @@ import secrets
 import select
 import socketserver
 import threading
-import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from http.server import BaseHTTPRequestHandler
 from typing import Any, Final
 from urllib.parse import parse_qsl, unquote, urlsplit
@@ -23,6 +22,7 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 from muster.postgres.server.keys import Keys, Unmet
 from muster_protocol.control.postgres import PatroniValue
 from muster_protocol.errors import MusterError
+from muster_protocol.programs.postgres.supervision import messages as m
 
 NAMESPACE: Final = "muster"
 POLL_INTERVAL_S: Final = 0.5
@@ -51,18 +51,25 @@ class Adapter(socketserver.ThreadingTCPServer):
 
     daemon_threads = True
 
-    def __init__(self, keys: Keys, name: str, has_news: threading.Event) -> None:
-        """`has_news` is set when Patroni changes a value that may concern its role."""
+    def __init__(self, keys: Keys, name: str, post: Callable[[m.SupervisorEvent], None]) -> None:
+        """`post` learns of each request of Patroni before Patroni gets the reply."""
         super().__init__(("127.0.0.1", 0), _Handler)
         self.keys = keys
-        self.has_news = has_news
+        self.post = post
         self.root = f"/{NAMESPACE}/{name}"
         self.password = secrets.token_hex(16)
         self.address = f"127.0.0.1:{self.server_address[1]}"
-        self.heard_at: float | None = None
-        """When Patroni has last begun a cycle, whether the store has answered or not."""
-        self.is_restarting = False
-        """A new Patroni controls the running server only once it has read its keys."""
+        self._is_closed = threading.Event()
+
+    def start(self) -> None:
+        """Serve, and let keys expire, until `close`."""
+        threading.Thread(target=self.serve_forever, daemon=True).start()
+        threading.Thread(target=self.keys.expire, args=[self._is_closed], daemon=True).start()
+
+    def close(self) -> None:
+        self._is_closed.set()
+        self.shutdown()
+        self.server_close()
 
     def user_of(self, header: str) -> str:
         for user in ("patroni", "patronictl"):
@@ -95,7 +102,7 @@ class Adapter(socketserver.ThreadingTCPServer):
 
         revision = self.keys.update(key, value, require)
         if value != before and key in ("leader", "sync", "history"):
-            self.has_news.set()
+            self.post(m.KeyChanged())
         return self._node(key, revision, value or PatroniValue("")), revision
 
     def _node(self, key: str, revision: int, entry: PatroniValue) -> dict[str, Any]:
@@ -138,8 +145,8 @@ class _Handler(BaseHTTPRequestHandler):
             self.close_connection = True
             raise _Refusal(Code.DENIED)
         self.connection.settimeout(None)
-        if user == "patroni" and not adapter.is_restarting:
-            adapter.heard_at = time.monotonic()
+        if user == "patroni":
+            adapter.post(m.PatroniAsked(adapter.keys.listing.ttl_s))
         url = urlsplit(self.path)
         body = self.rfile.read(int(self.headers.get("Content-Length", 0))).decode()
         if url.path == "/v2/machines":
@@ -150,7 +157,7 @@ class _Handler(BaseHTTPRequestHandler):
         asked = dict(parse_qsl(f"{url.query}&{body}", keep_blank_values=True))
         node, index = self._of_key(key.strip("/"), asked)
         if user == "patroni":
-            adapter.is_restarting = False
+            adapter.post(m.PatroniAnswered())
         return json.dumps({"action": self.command.lower(), "node": node}), index
 
     def _of_key(self, key: str, asked: Mapping[str, str]) -> tuple[dict[str, Any], int]:

@@ -92,11 +92,16 @@ def _is_running(place: Place) -> bool:
 
 def _ports(place: Place, host: str) -> Iterator[str]:
     settings = place.settings
-    if any(_is_taken(each, settings.port) for each in place.listen_addresses(host)):
+    if is_port_taken(place, host):
         fix = "if that server is unused: systemctl disable --now postgresql"
         yield f"port {settings.port} is in use: name another --port, or {fix}"
     if _is_taken(host, settings.patroni_port):
         yield f"port {settings.patroni_port} is in use: name another --patroni-port"
+
+
+def is_port_taken(place: Place, host: str) -> bool:
+    """Whether a process listens on PostgreSQL's port. Errors: LocalError."""
+    return any(_is_taken(each, place.settings.port) for each in place.listen_addresses(host))
 
 
 def _is_taken(address: str, port: int) -> bool:

@@ -12,12 +12,13 @@ import json
 import threading
 import time
 from collections.abc import Callable, Mapping
-from typing import Any, Final
+from typing import Final
 
 from muster.client.blocking import Client
 from muster.client.errors import Conflict
 from muster_protocol.control.postgres import PatroniKeysResult, PatroniValue
 from muster_protocol.errors import LocalError, MusterError
+from muster_protocol.programs.postgres.listing import Listing
 
 REQUEST_TIMEOUT_S: Final = 1.5
 """Patroni needs the error before its own timeout, and then retries."""
@@ -40,27 +41,8 @@ class Unmet(Exception):
     """A key is not as its writer expects."""
 
 
-def content(listing: PatroniKeysResult, key: str) -> Any:
-    """The JSON of one of Patroni's keys; empty if it is missing."""
-    return json.loads(listing.keys[key][1].value or "{}") if key in listing.keys else {}
-
-
-def promotable(listing: PatroniKeysResult) -> list[str]:
-    """The hosts that have each confirmed commit, in lowercase."""
-    sync = content(listing, "sync")
-    names = ",".join(sync.get(each) or "" for each in ("leader", "sync_standby"))
-    return [each for each in names.lower().split(",") if each]
-
-
-def candidates(listing: PatroniKeysResult, leader: str) -> set[str]:
-    """The standbys that run, in lowercase. One that is about to stop has the tag `nosync`."""
-    hosts = {key.removeprefix("members/") for key in listing.keys if key.startswith("members/")}
-    members = {host: content(listing, f"members/{host}") for host in hosts - {leader}}
-    return {
-        host.lower()
-        for host, member in members.items()
-        if member.get("state") == "running" and not member.get("tags", {}).get("nosync")
-    }
+def listing_of(result: PatroniKeysResult) -> Listing:
+    return Listing({key: entry.value for key, (_, entry) in result.keys.items()})
 
 
 class Lifetimes:
@@ -93,6 +75,11 @@ class Keys:
         self._listed = threading.Condition()
         self._sync_lock = threading.Lock()
         self._keeps_successor = False
+
+    @property
+    def listing(self) -> Listing:
+        """The values of the newest keys."""
+        return listing_of(self.newest)
 
     def read(self, *, after: int = 0, wait_s: float = 0.0) -> PatroniKeysResult:
         timeout_s = wait_s + REQUEST_TIMEOUT_S
@@ -133,16 +120,21 @@ class Keys:
         """Whether another server could be promoted. If so, this Patroni can no longer change that,
         and must stop. It would forget its standbys at the end of a crash recovery."""
         with self._sync_lock:
-            listing = self.read()
-            self._keeps_successor = bool(candidates(listing, self._node) & set(promotable(listing)))
+            self._keeps_successor = listing_of(self.read()).has_successor(self._node)
             return self._keeps_successor
 
     def forget_successor(self) -> None:
         """If this server leads, make its Patroni choose a synchronous standby again."""
         listing = self.read()
-        if content(listing, "sync").get("leader") == self._node:
+        if listing_of(listing).content("sync").get("leader") == self._node:
             alone = PatroniValue(json.dumps({"leader": self._node, "sync_standby": None}))
             self.write("sync", alone, expected=listing.keys["sync"][0])
+
+    def give_up_lead(self) -> None:
+        """Delete the leader key if it names this server, which must not serve any more."""
+        revision, value = self.read().keys.get("leader", (0, None))
+        if value is not None and value.value == self._node:
+            self.write("leader", None, expected=revision)
 
     def wait_for_change(self, key: str, since: int, timeout_s: float) -> bool:
         """Whether the leader key was written at the revision `since` or later, or is gone.
@@ -155,7 +147,7 @@ class Keys:
             listing = self.newest
             if (entry := listing.keys.get(key)) is not None:
                 return entry[0] >= since
-            hosts = promotable(listing)
+            hosts = listing_of(listing).promotable
             return listing.revision >= since and (not hosts or self._node.lower() in hosts)
 
         with self._listed:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import ipaddress
+import os
 import re
 import shutil
 import subprocess
@@ -19,6 +20,12 @@ from muster_protocol.programs.postgres.declaration import MARKER, Settings
 
 PSQL: Final = ("psql", "-XAtq", "--set=ON_ERROR_STOP=1", "--dbname=postgres")
 WAL_SEGMENT: Final = re.compile("[0-9A-F]{24}")
+
+REPLY_TIMEOUT_S: Final = 5.0
+"""For a new connection and a short query, to PostgreSQL or Patroni."""
+
+ERROR_LENGTH_MAX: Final = 300
+"""It is stored with a report, and shown in one line."""
 
 FREE_BYTES_MIN: Final = 10 * 2**30
 """More than the WAL that a primary keeps for a standby."""
@@ -65,7 +72,9 @@ class Place:
     def _may_archive(self) -> bool:
         """A recovery leaves `.ready` files even while archiving is off. These retain no WAL."""
         try:
-            mode = run_tool("postgres", "-C", "archive_mode", "-D", self.data, timeout_s=5.0)
+            mode = run_tool(
+                "postgres", "-C", "archive_mode", "-D", self.data, timeout_s=REPLY_TIMEOUT_S
+            )
         except (LocalError, OSError):  # a mistake in the configuration must not hide the warning
             return True
         return mode.strip() != "off"
@@ -87,17 +96,36 @@ def try_lock(file: IO[str]) -> bool:
     return True
 
 
-def run_tool(*argv: str | Path, text: str = "", timeout_s: float | None = None) -> str:
+def run_tool(
+    *argv: str | Path,
+    text: str = "",
+    timeout_s: float | None = None,
+    variables: Mapping[str, str] | None = None,
+) -> str:
     """The output of a command, which reads `text`. Errors: LocalError, OSError."""
+    environ = {**os.environ, **(variables or {})}
     try:
         done = subprocess.run(  # noqa: S603 (PostgreSQL's own tools)
-            argv, input=text, capture_output=True, errors="replace", timeout=timeout_s, check=False
+            argv,
+            input=text,
+            capture_output=True,
+            errors="replace",
+            timeout=timeout_s,
+            env=environ,
+            check=False,
         )
     except subprocess.TimeoutExpired as error:
         raise LocalError(f"{argv[0]} did not end within {timeout_s:g} s") from error
     if done.returncode:
-        raise LocalError(f"{argv[0]} failed: {' '.join(done.stderr.split())[-300:]}")
+        raise LocalError(f"{argv[0]} failed: {' '.join(done.stderr.split())[-ERROR_LENGTH_MAX:]}")
     return done.stdout
+
+
+def last_error(output: str) -> str:
+    """The last fatal error in a log of PostgreSQL or in a message of psql, or "". It is only shown,
+    because its words depend on the version and the language."""
+    found = re.findall(r"\b(?:FATAL|PANIC): +(.*)", output)
+    return found[-1].strip()[:ERROR_LENGTH_MAX] if found else ""
 
 
 def log(text: str) -> None:

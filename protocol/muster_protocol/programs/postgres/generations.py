@@ -31,6 +31,7 @@ CONFIG_KEY: Final = "config"
 
 Source = Literal["", "empty", "backup"]
 Standby = Literal["synchronous", "streaming", "behind"]
+Fault = Literal["", "cannot-start", "cannot-stream", "refuses-one", "refuses-all"]
 
 
 class Report(Record, frozen=True, kw_only=True):
@@ -50,6 +51,8 @@ class Report(Record, frozen=True, kw_only=True):
     is_archive_late: bool = False
     closed_ports: dict[str, int] = msgspec.field(default_factory=dict)
     """The other servers that it cannot reach, by host."""
+    fault: Fault = ""
+    """With a fault, `note` is PostgreSQL's message. `refuses-one` is about one application."""
     note: str = ""
     epoch: int = 0
     """The daemon sets this. The report counts while its instance has this epoch."""

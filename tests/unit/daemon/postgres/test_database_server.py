@@ -6,19 +6,18 @@ import base64
 import http.client
 import json
 import random
-import threading
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
 from muster.client.errors import Conflict
+from muster.postgres.server import stamps
 from muster.postgres.server.adapter import Adapter
 from muster.postgres.server.copies import enter_generation
 from muster.postgres.server.host_check import why_not_directory
 from muster.postgres.server.keys import STEP_MAX_S, Keys, Lifetimes, Unmet
 from muster.postgres.server.place import Place
-from muster.postgres.server.stamps import STAMP_FILE, Stamps
 from muster_protocol.control.postgres import PatroniKeysResult, PatroniValue
 from muster_protocol.errors import LocalError, Refused
 from muster_protocol.programs.postgres.declaration import MARKER
@@ -70,7 +69,7 @@ def test_the_adapter_turns_conditions_into_a_compare_and_swap(line, code, writes
 
     keys = Keys(SimpleNamespace(call=call), "db", "g", node="n1")
     keys.read()
-    with Adapter(keys, "db", threading.Event()) as adapter:
+    with Adapter(keys, "db", lambda _: None) as adapter:
         password = "" if "anonymous" in line else adapter.password
         login = {"Authorization": b"Basic " + base64.b64encode(f"patroni:{password}".encode())}
         verb, path = line.split()
@@ -156,7 +155,7 @@ def sync(leader: str, standby: str) -> str:
 def test_a_write_reads_the_keys_only_if_its_listing_is_old() -> None:
     store = Store(leader="n1")
     other = store.keys_of("n2")
-    with Adapter(store.keys_of("n1"), "db", threading.Event()) as adapter:
+    with Adapter(store.keys_of("n1"), "db", lambda _: None) as adapter:
         other.update("leader", PatroniValue("n2"))
         assert store.reads == 2
         with pytest.raises(Unmet, match="differs"):
@@ -199,30 +198,25 @@ def test_a_standby_that_cannot_be_promoted_wakes_only_for_the_next_leader() -> N
     assert Store().keys_of("n3").wait_for_change("leader", 1, 0), "without synchronous mode"
 
 
-@pytest.mark.parametrize("stamp", ["n1 1", "n2 9", "\0"])
-@pytest.mark.parametrize(
-    ("values", "may_start"),
-    [
-        ({"leader": "n1"}, False),
-        ({"sync": sync("n1", "n2")}, False),
-        ({"leader": "n2", "sync": sync("n2", "n1")}, False),
-        ({"leader": "n2", "sync": sync("n2", "n3")}, True),
-    ],
-)
-def test_an_old_copy_starts_only_if_it_cannot_be_promoted(place, stamp, values, may_start) -> None:
-    stamps = Stamps(place, Store(**values).keys_of("n1"))
-    for now in (0, 60):
-        stamps.advance_if_due(now)
-    assert stamps.may_start()
-    (place.data / STAMP_FILE).write_text(stamp)
-    assert stamps.may_start() == may_start
-
-
-def test_a_stamp_that_misses_the_store_leaves_the_data_current(place: Place) -> None:
+def test_only_the_leader_gives_up_its_key() -> None:
     store = Store(leader="n1")
-    stamps = Stamps(place, store.keys_of("n1"))
-    stamps.advance()
+    store.keys_of("n2").give_up_lead()
+    assert store.keys["leader"][1].value == "n1"
+    store.keys_of("n1").give_up_lead()
+    assert store.keys["leader"][1] is None
+
+
+@pytest.mark.parametrize(("text", "stamp"), [("n1 1", 1), ("n2 9", 0), ("\0", 0)])
+def test_only_the_stamp_of_this_host_counts(place: Place, text: str, stamp: int) -> None:
+    (place.data / stamps.STAMP_FILE).write_text(text)
+    assert stamps.on_disk(place) == stamp
+
+
+def test_a_stamp_that_misses_the_store_leaves_the_data_ahead(place: Place) -> None:
+    store = Store(leader="n1")
+    keys = store.keys_of("n1")
+    stamps.advance(place, keys)
     store.is_writable = False
     with pytest.raises(Refused):
-        stamps.advance()
-    assert stamps.may_start()
+        stamps.advance(place, keys)
+    assert (stamps.on_disk(place), store.keys_of("n1").listing.stamp("n1")) == (2, 1)

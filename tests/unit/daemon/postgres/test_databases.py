@@ -182,6 +182,37 @@ async def test_each_way_to_lose_commits_or_redundancy_is_a_problem(site: Site) -
     assert fix.startswith(f"muster undrain {site.hosts[2]}")
 
 
+@pytest.mark.parametrize(
+    ("role", "fault", "kind", "severity"),
+    [
+        ("primary", "refuses-all", "database", Severity.ERROR),
+        ("primary", "refuses-one", "database-clients", Severity.WARNING),
+        ("standby", "refuses-all", "database-clients", Severity.WARNING),
+        ("standby", "cannot-stream", "standby", Severity.WARNING),
+        ("starting", "cannot-start", "standby", Severity.WARNING),
+    ],
+)
+async def test_a_fault_is_a_problem_in_the_servers_words(site: Site, role, fault, kind, severity):
+    fields = {"fault": fault, "note": "its own words"}
+    if role == "primary":
+        await site.serve("synchronous", "streaming", **fields)
+    else:
+        await site.serve("synchronous", *(["streaming"] if fault == "refuses-all" else []))
+        await site.report(2, role, **fields)
+    view = await site.daemon.overview(deadline=1e9), site.daemon.node.names()
+    known = {each.key: each for each in database_problems(*view, {}, wall=0)}
+    (problem,) = database_problems(*view, known, wall=GRACE_S)
+    assert (problem.key, problem.severity) == (f"{kind}:db", severity)
+    assert problem.text.endswith(": its own words")
+
+
+async def test_an_older_cluster_stores_the_message_but_no_fault(site: Site) -> None:
+    site.daemon.node.cluster_version = lambda: 7
+    database = await site.report(2, "starting", fault="cannot-start", note="its own words")
+    stored = database.reports[site.hosts[2]]
+    assert (stored.fault, stored.note) == ("", "its own words")
+
+
 async def test_a_drain_leaves_two_current_servers(site: Site) -> None:
     await site.daemon.ask("hosts.drain", node=site.hosts[2])
     with pytest.raises(Refused, match="needs two current servers") as refused:

@@ -1,0 +1,78 @@
+"""The statements with which a primary repairs its roles and slots. Errors: LocalError, OSError."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from typing import Final
+
+from muster.postgres import scram
+from muster.postgres.server.place import PSQL, REPLY_TIMEOUT_S, run_tool
+
+SESSION: Final = {
+    "PGAPPNAME": "muster",
+    "PGOPTIONS": "-c search_path=pg_catalog -c log_statement=none -c lock_timeout=2s "
+    "-c default_transaction_read_only=off -c synchronous_commit=local",
+}
+"""A repair must not wait for a standby, which may be unable to connect without it."""
+
+SET_PASSWORDS: Final = """
+SET log_min_error_statement = panic;
+SELECT 'CREATE ROLE replicator' WHERE to_regrole('replicator') IS NULL \\gexec
+ALTER ROLE postgres PASSWORD '{postgres}';
+ALTER ROLE replicator LOGIN REPLICATION PASSWORD '{replicator}' VALID UNTIL 'infinity';
+REVOKE CONNECT ON DATABASE template1 FROM PUBLIC;
+"""
+
+USABLE_CONNECTIONS: Final = """(
+    current_setting('max_connections')::int
+    - current_setting('superuser_reserved_connections')::int
+    - coalesce(current_setting('reserved_connections', true)::int, 0)
+)"""
+
+LIMITS: Final = f"""(
+    SELECT rolname, rolconnlimit AS present, (
+        SELECT CASE WHEN count(*) > 1 THEN {USABLE_CONNECTIONS} * 4 / 5 ELSE -1 END
+        FROM pg_database WHERE NOT datistemplate AND datname <> 'postgres'
+    ) AS wanted
+    FROM pg_roles WHERE 'muster.connection_limit=' || rolconnlimit = ANY (rolconfig)
+) AS limits"""  # noqa: S608 (constants)
+"""If several applications share a server, none gets more than four fifths of its connections. A
+role's setting `muster.connection_limit` repeats the limit that muster has given it. A role without
+that setting, or with another limit, is the operator's."""
+
+SET_LIMITS: Final = f"""
+SET search_path = pg_catalog;
+SELECT format(
+    'ALTER ROLE %1$I CONNECTION LIMIT %2$s; ALTER ROLE %1$I SET muster.connection_limit = %2$s',
+    rolname, wanted
+) FROM {LIMITS} WHERE present <> wanted \\gexec
+"""  # noqa: S608 (constants)
+
+RENEW_SLOT: Final = """
+SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots
+    WHERE slot_name = '{name}' AND wal_status = 'lost';
+SELECT pg_create_physical_replication_slot('{name}', true)
+    WHERE NOT EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = '{name}');
+"""
+"""Patroni may not notice that a slot is gone, because it keeps its own list of them."""
+
+
+def run_sql(script: str) -> str:
+    """Run a script on this server as the superuser, and return its output."""
+    return run_tool(*PSQL, text=script, timeout_s=REPLY_TIMEOUT_S, variables=SESSION)
+
+
+def set_passwords(passwords: Mapping[str, str]) -> None:
+    salt = os.urandom(scram.SALT_BYTES)
+    verifiers = {user: scram.verifier(each, salt) for user, each in passwords.items()}
+    run_sql(SET_PASSWORDS.format(**verifiers))
+
+
+def set_limits() -> None:
+    run_sql(SET_LIMITS)
+
+
+def renew_slot(name: str) -> None:
+    """`name` has only letters, digits and underscores."""
+    run_sql(RENEW_SLOT.format(name=name))

@@ -1,0 +1,152 @@
+"""Takes the steps of the supervisor's machine. All of them block, and none decides anything."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import Final
+
+from msgspec.structs import replace
+
+from muster.client.blocking import Client
+from muster.postgres.server import config, copies, repairs, stamps
+from muster.postgres.server.adapter import Adapter
+from muster.postgres.server.checks import Checks
+from muster.postgres.server.keys import REQUEST_TIMEOUT_S, Keys, listing_of
+from muster.postgres.server.observer import Observer, report_at_rest, report_of
+from muster.postgres.server.patroni import Patroni, runs_as_primary
+from muster.postgres.server.place import PSQL, Place, log, run_tool
+from muster_protocol.control.postgres import ServerOrdersResult, ServerSecretsResult
+from muster_protocol.errors import MusterError
+from muster_protocol.programs.postgres.generations import Database, Report
+from muster_protocol.programs.postgres.supervision import messages as m
+
+CHECKPOINT_TIMEOUT_S: Final = 10.0
+"""This is part of the time for a stop."""
+
+
+class Steps:
+    """The machine takes one step at a time, and none while it ends the server."""
+
+    # `Prepare` sets the keys, and `Configure` the others.
+    _keys: Keys
+    _passwords: dict[str, str]
+    _observer: Observer
+    _checks: Checks
+
+    def __init__(
+        self, place: Place, patroni: Patroni, post: Callable[[m.SupervisorEvent], None]
+    ) -> None:
+        self._place = place
+        self._patroni = patroni
+        self._post = post
+        self._client = Client(timeout_s=REQUEST_TIMEOUT_S)
+        self._adapter: Adapter | None = None
+        """From `Configure` until the server has ended."""
+        self._at_rest: Report | None = None
+        """Finding the end of the WAL is too slow for each round."""
+        self.addresses: tuple[str, ...] = ()
+        """Those of the cluster's hosts."""
+
+    def take(self, step: m.Step) -> m.StepResult:
+        try:
+            return self._ask(step) or self._change(step)
+        except (MusterError, OSError) as error:
+            return m.StepFailed(str(error))
+
+    def _ask(self, step: m.Step) -> m.StepResult | None:
+        """Take a step that has a result of its own. Returns None for the others."""
+        match step:
+            case m.Observe():
+                return self._observe()
+            case m.SendReport(report):
+                return self._report(report)
+            case m.Prepare(database):
+                return self._prepare(database)
+            case m.KeepSuccessor():
+                return m.SuccessorKnown(self._keys.keep_successor())
+        return None
+
+    def _change(self, step: m.Step) -> m.StepDone:
+        match step:
+            case m.Configure(address):
+                self._configure(address)
+            case m.AdvanceStamp():
+                stamps.advance(self._place, self._keys)
+            case m.SetPasswords():
+                repairs.set_passwords(self._passwords)
+            case m.SetLimits():
+                repairs.set_limits()
+            case m.RenewSlot(name):
+                repairs.renew_slot(name)
+            case m.ForgetSuccessor():
+                self._keys.forget_successor()
+            case m.Reinitialize():
+                self._observer.reinitialize()
+            case m.SetAside():
+                copies.set_aside(self._place)
+            case m.Checkpoint():
+                run_tool(*PSQL, text="CHECKPOINT", timeout_s=CHECKPOINT_TIMEOUT_S)
+            case _:
+                raise AssertionError(step)
+        return m.StepDone()
+
+    def check(self, check: m.Check) -> m.Checked:
+        return self._checks.run(check)
+
+    def _observe(self) -> m.Observed:
+        place = self._place
+        if self._adapter is None:
+            if self._at_rest is None or self._at_rest.generation != place.generation():
+                self._at_rest = report_at_rest(place)
+            return m.Observed(report=replace(self._at_rest, is_disk_low=place.is_disk_low()))
+        status = self._observer.status()
+        listing = self._keys.listing
+        report = report_of(status, listing, place.generation())
+        is_primary = report.role == "primary"
+        is_late = is_primary and place.is_archive_late(wall=time.time())
+        return m.Observed(
+            report=replace(report, is_disk_low=place.is_disk_low(), is_archive_late=is_late),
+            listing=listing,
+            runs_as_primary=is_primary or runs_as_primary(place),
+            has_stamp=bool(stamps.on_disk(place)),
+            patroni_version=status.get("patroni", {}).get("version", ""),
+        )
+
+    def _report(self, report: Report) -> m.Ordered:
+        orders: ServerOrdersResult = self._client.call(
+            "patroni.report", name=self._place.name, report=report
+        )
+        if self._place.node in orders.hosts:
+            self.addresses = tuple(sorted(orders.hosts.values()))
+        return m.Ordered(orders.database, orders.hosts)
+
+    def _prepare(self, database: Database) -> m.Prepared:
+        place = self._place
+        copies.enter_generation(place, database)
+        self._keys = Keys(self._client, place.name, database.generation, node=place.node)
+        listing = listing_of(self._keys.read())
+        return m.Prepared(listing, stamps.on_disk(place) if place.generation() else None)
+
+    def _configure(self, address: str) -> None:
+        place = self._place
+        secrets: ServerSecretsResult = self._client.call("patroni.secrets", name=place.name)
+        self._passwords = passwords = secrets.passwords
+        adapter = Adapter(self._keys, place.name, self._post)
+        config.write_config(place, address, adapter, secrets)
+        self._observer = observer = Observer(place, address, passwords["patroni-api"])
+        self._checks = Checks(place, self._patroni, observer, address, passwords["replicator"])
+        adapter.start()
+        self._adapter = adapter
+        self._at_rest = None
+
+    def give_up_lead(self) -> None:
+        try:
+            self._keys.give_up_lead()
+        except MusterError as error:
+            log(f"the leader key has to expire: {error}")
+
+    def close_adapter(self) -> None:
+        assert self._adapter is not None
+        self._adapter.close()
+        self._adapter = None

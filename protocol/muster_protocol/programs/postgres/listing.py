@@ -1,0 +1,87 @@
+"""Reads Patroni's keys. Patroni compares the names of hosts in lowercase."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Any, Final
+
+import msgspec
+
+from muster_protocol.programs.postgres.generations import CONFIG_KEY
+
+DEFAULT_TTL_S: Final = 30
+TTL_MIN_S: Final = 20
+SLOT_NAME_MAX: Final = 63
+"""These three are Patroni's own."""
+
+
+class Listing(msgspec.Struct, frozen=True):
+    """The values of all keys at one moment."""
+
+    values: Mapping[str, str] = {}
+
+    def content(self, key: str) -> Any:
+        """The JSON of a key; empty if it is missing."""
+        return msgspec.json.decode(self.values.get(key) or "{}")
+
+    @property
+    def leader(self) -> str:
+        return self.values.get("leader", "")
+
+    @property
+    def is_paused(self) -> bool:
+        return bool(self.content(CONFIG_KEY).get("pause"))
+
+    @property
+    def ttl_s(self) -> int:
+        ttl = str(self.content(CONFIG_KEY).get("ttl"))
+        return max(TTL_MIN_S, int(ttl)) if ttl.isdigit() else DEFAULT_TTL_S
+
+    @property
+    def promotable(self) -> list[str]:
+        """The hosts that have each confirmed commit, in lowercase."""
+        sync = self.content("sync")
+        names = ",".join(sync.get(each) or "" for each in ("leader", "sync_standby"))
+        return [each for each in names.lower().split(",") if each]
+
+    def _others(self, node: str) -> list[str]:
+        members = (x.removeprefix("members/") for x in self.values if x.startswith("members/"))
+        return [each for each in members if each != node]
+
+    def _candidates(self, node: str) -> list[str]:
+        """The other servers that run, in lowercase. One that is about to stop has `nosync`."""
+        members = {host: self.content(f"members/{host}") for host in self._others(node)}
+        return [
+            host.lower()
+            for host, member in members.items()
+            if member.get("state") == "running" and not member.get("tags", {}).get("nosync")
+        ]
+
+    def needs_successor(self, node: str) -> bool:
+        """Whether this server leads running standbys, which cannot be promoted unless it has chosen
+        one of them."""
+        return self.leader == node and bool(self._candidates(node) and self.promotable)
+
+    def has_successor(self, node: str) -> bool:
+        """Whether another server could be promoted."""
+        return any(each in self.promotable for each in self._candidates(node))
+
+    def slots(self, node: str) -> list[str]:
+        """The replication slots that Patroni keeps on this primary for its standbys."""
+        if not (self.content(CONFIG_KEY).get("postgresql") or {}).get("use_slots", True):
+            return []
+        return [_slot_name(host) for host in self._others(node)]
+
+    def stamp(self, node: str) -> int:
+        return int(self.values.get(stamp_key(node), 0))
+
+
+def stamp_key(node: str) -> str:
+    """This key is muster's own, and Patroni ignores it."""
+    return f"stamps/{node}"
+
+
+def _slot_name(host: str) -> str:
+    plain = re.sub("[-.]", "_", host.lower())
+    return re.sub("[^a-z0-9_]", lambda found: f"u{ord(found[0]):04d}", plain)[:SLOT_NAME_MAX]

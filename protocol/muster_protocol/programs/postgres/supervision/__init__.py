@@ -1,0 +1,1 @@
+"""The decisions of the supervisor of one PostgreSQL server. Begin with `machine`."""

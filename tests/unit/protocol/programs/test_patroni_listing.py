@@ -1,0 +1,59 @@
+"""How the supervisor reads Patroni's keys, and which data it lets Patroni start on."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from muster_protocol.effects import DeadlineReached
+from muster_protocol.programs.postgres.generations import Database, Report
+from muster_protocol.programs.postgres.listing import Listing
+from muster_protocol.programs.postgres.supervision import messages as m
+from muster_protocol.programs.postgres.supervision.machine import SupervisorMachine
+
+
+def sync(leader: str, standby: str) -> str:
+    return json.dumps({"leader": leader, "sync_standby": standby})
+
+
+@pytest.mark.parametrize(
+    ("leader", "state", "waits"),
+    [("n1", "running", True), ("n1", "stopped", False), ("n2", "running", False)],
+)
+def test_only_a_leader_with_a_standby_needs_a_successor(leader, state, waits):
+    members = {"members/n1": '{"state": "running"}', "members/n2": json.dumps({"state": state})}
+    values = {"leader": leader, **members}
+    assert Listing({**values, "sync": sync("n2", "")}).needs_successor("n1") == waits
+    assert not Listing(values).needs_successor("n1"), "without synchronous mode"
+
+
+def test_slots_have_the_names_that_patroni_gives_them():
+    members = dict.fromkeys(("members/n1", "members/Web-2.example", "members/it's"), "{}")
+    assert Listing(members).slots("n1") == ["web_2_example", "itu0039s"]
+    config = json.dumps({"postgresql": {"use_slots": False}})
+    assert Listing({**members, "config": config}).slots("n1") == []
+
+
+@pytest.mark.parametrize(("config", "ttl_s"), [("", 30), ('{"ttl": 5}', 20), ('{"ttl": "60"}', 60)])
+def test_the_ttl_is_the_one_that_patroni_uses(config, ttl_s):
+    assert Listing({"config": config}).ttl_s == ttl_s
+
+
+@pytest.mark.parametrize(("stamp", "is_old"), [(None, False), (0, True), (1, True), (2, False)])
+@pytest.mark.parametrize(
+    ("values", "is_dispensable"),
+    [
+        ({"leader": "n1"}, False),
+        ({"sync": sync("n1", "n2")}, False),
+        ({"leader": "n2", "sync": sync("n2", "n1")}, False),
+        ({"leader": "n2", "sync": sync("n2", "n3")}, True),
+    ],
+)
+def test_an_old_copy_starts_only_if_it_cannot_be_promoted(stamp, is_old, values, is_dispensable):
+    machine = SupervisorMachine("n1", now=0)
+    machine.handle(DeadlineReached(), now=0)
+    machine.handle(m.Observed(report=Report(role="waiting")), now=0)
+    machine.handle(m.Ordered(Database(generation="g"), {"n1": "192.0.2.1"}), now=0)
+    effects = machine.handle(m.Prepared(Listing({**values, "stamps/n1": "2"}), stamp), now=0)
+    assert (m.Configure("192.0.2.1") in effects) == (is_dispensable or not is_old)
