@@ -1,10 +1,11 @@
 """Run random simulations, seed after seed: `make sim`.
 
 Each seed gives a run of Raft voters, one of membership state machines, one of hosts that run
-programs and clients of the store, two of workers' leases, one of a program that takes its volume
-along, one of rollouts, one of users' agents with their callers, one of hosts that share data, and
-one of a queue with its consumers. Some seeds also give a run of turns, of agents that move to even
-out the load, of routes, of whole nodes, of troubled disks, or of durable blobs (`EVERY`).
+programs and clients of the store, two of workers' leases, one of a database's servers, one of a
+program that takes its volume along, one of rollouts, one of users' agents with their callers, one
+of hosts that share data, and one of a queue with its consumers. Some seeds also give a run of
+turns, of agents that move to even out the load, of routes, of whole nodes, of troubled disks, or of
+durable blobs (`EVERY`).
 
 `--only` limits the runs to one kind, with every seed. Two processes share the
 seeds. Each failure is printed with the command that repeats it. With `--json`, which `make
@@ -45,6 +46,8 @@ from muster_simulator.machines.turns_swarm import TurnsRun
 from muster_simulator.machines.turns_swarm import generate_options as generate_turns
 from muster_simulator.machines.volumes_swarm import VolumesRun
 from muster_simulator.machines.volumes_swarm import generate_options as generate_data
+from muster_simulator.postgres.swarm import PostgresRun
+from muster_simulator.postgres.swarm import generate_options as generate_postgres
 from muster_simulator.simulation import Simulation
 from muster_simulator.swarm import generate_plan as generate_nodes
 from muster_simulator.troubled_disks import DisksRun
@@ -79,6 +82,7 @@ MACHINES: tuple[tuple[str, Callable[[int], Any], Callable[[Any], Any]], ...] = (
     ("programs", generate_programs, ProgramsRun),
     ("failover", generate_failover, FailoverRun),
     ("keepers", generate_keepers, KeepersRun),
+    ("postgres", generate_postgres, PostgresRun),
     ("data", generate_data, VolumesRun),
     ("rollouts", generate_rollouts, RolloutsRun),
     ("agents", generate_agents, AgentsRun),
