@@ -34,6 +34,7 @@ from muster.runtime.agent import Agent
 from muster.runtime.supervisor import AgentSpec
 from muster.scheduler.fencing import fence_host
 from muster.scheduler.ports import SendToWorker
+from muster.scheduler.secret_upkeep import SecretUpkeep
 from muster_protocol.access.tokens import PROGRAM_TOKEN_FILE, parse_token
 from muster_protocol.base import features
 from muster_protocol.base.wire.framing import Decoder, encode
@@ -57,7 +58,7 @@ from muster_protocol.scheduler.images import Images
 from muster_protocol.scheduler.ingress_reports import ingress_report
 from muster_protocol.scheduler.lease_offers import LeaseOffers
 from muster_protocol.scheduler.overview import Overview, OverviewRequest
-from muster_protocol.scheduler.secret_files import NONCE_BYTES, contents, resealed
+from muster_protocol.scheduler.secret_files import contents
 from muster_protocol.scheduler.stored import StoredPrograms, StoredReader
 from muster_protocol.scheduler.trials import Trials
 from muster_protocol.store.commands import Done, NotFound, Put, StoreResult, Transacted
@@ -79,9 +80,6 @@ first renewal of a worker."""
 COMMIT_TIMEOUT_S: Final = 10.0
 """After this time without a result, the director decides again. A leader that commits nothing for
 so long is usually replaced before."""
-
-RESEAL_INTERVAL_S: Final = 5.0
-"""How often the leader checks whether secret files need another seal."""
 
 POKE_INTERVAL_S: Final = 0.01
 POKE_BURST_S: Final = 1.0
@@ -141,7 +139,7 @@ class ProgramLeader(Agent):
         self._news = trio.Event()
         self._urgent_news = trio.Event()
         """Ends the pause after a decision."""
-        self._reseal_at = -math.inf
+        self._upkeep = SecretUpkeep(node)
         self._poke_at = -math.inf
         self._offers_at = -math.inf
         self._query_at = math.inf
@@ -368,7 +366,9 @@ class ProgramLeader(Agent):
         self._query_at = math.inf
         if leadership is None:
             return False
-        await self._reseal(leadership)
+        if self._node.verdict().may_act:
+            upkeep = self._upkeep.due(self._stored(leadership), leadership.read)
+            await leadership.commit(upkeep, deadline=self._clock.now() + COMMIT_TIMEOUT_S)
         term = None if self._is_idle(leadership) else await self._lead()
         if term is None:
             return False
@@ -431,17 +431,6 @@ class ProgramLeader(Agent):
             self._news.set()
         finally:
             del self._fencing[host.node]
-
-    async def _reseal(self, leadership: Leadership) -> None:
-        """Seal the secret files again that have an older secret of the cluster. The API's CA is
-        one, so a cluster without programs has to do this, too."""
-        now = self._clock.now()
-        if now < self._reseal_at or not self._node.verdict().may_act:
-            return
-        self._reseal_at = now + RESEAL_INTERVAL_S
-        fresh_nonce = functools.partial(self._node.entropy.token_bytes, NONCE_BYTES)
-        if puts := resealed(self._node.keys(), leadership.read, fresh_nonce=fresh_nonce):
-            await leadership.commit(puts, deadline=now + COMMIT_TIMEOUT_S)
 
     def _is_idle(self, leadership: Leadership) -> bool:
         """Whether there are no programs, no worker has reported in this term, and no `muster

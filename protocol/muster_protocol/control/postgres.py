@@ -58,7 +58,8 @@ class ServerRow(Result, frozen=True, kw_only=True):
 class DatabaseRow(Result, frozen=True, kw_only=True):
     """One database. `primary`: its host, or "". `is_writable`: it has a synchronous standby, too.
     `needs_recovery`: it is not decided with which data it goes on. `is_restoring`: it waits for
-    those of a backup. `problems`: the next step for each."""
+    those of a backup. `problems`: the next step for each. `new_passwords`: the users whose password
+    is being changed. `sets_passwords`: the cluster does that without the help of the caller."""
 
     name: str
     version: int
@@ -70,6 +71,8 @@ class DatabaseRow(Result, frozen=True, kw_only=True):
     needs_recovery: bool
     is_restoring: bool
     problems: dict[str, str]
+    new_passwords: list[str] = []
+    sets_passwords: bool = False
 
 
 class DatabasesResult(Result, frozen=True, kw_only=True):
@@ -81,7 +84,9 @@ class DatabasesResult(Result, frozen=True, kw_only=True):
 
 
 class UserParams(DatabaseParams, frozen=True, kw_only=True):
-    """Make a password for the owner of `database`, unless it has one and `is_new` is false."""
+    """Make a password for the owner of `database`, unless it has one and `is_new` is false.
+    With `DatabaseRow.sets_passwords`, the cluster sets it, and restarts the programs that have the
+    former one. Otherwise, the caller sets it, and then repeats `postgres.give` for the holders."""
 
     database: Annotated[str, msgspec.Meta(pattern=SQL_NAME)]
     is_new: bool = False
@@ -130,6 +135,12 @@ class ServerOrdersResult(Result, frozen=True, kw_only=True):
 
     database: Database
     hosts: dict[str, str]
+
+
+class ServerConfirmParams(DatabaseParams, frozen=True, kw_only=True):
+    """The primary has committed these of `Database.new_passwords`."""
+
+    verifiers: dict[str, str]
 
 
 class ServerSecretsResult(Result, frozen=True, kw_only=True):
@@ -187,6 +198,7 @@ POSTGRES_METHODS: Final[Mapping[str, Method]] = {
     "postgres.found": Method("command", ADMIN, FoundParams, DoneResult),
     # The daemon answers these only for the database's own token, and the last two for `admin`.
     "patroni.report": Method("idempotent", VIEW_NAME, ServerReportParams, ServerOrdersResult),
+    "patroni.confirm": Method("idempotent", VIEW_NAME, ServerConfirmParams, DoneResult),
     "patroni.secrets": Method("idempotent", VIEW_NAME, DatabaseParams, ServerSecretsResult),
     "patroni.keys": Method("read", VIEW_NAME, PatroniKeysParams, PatroniKeysResult),
     "patroni.write": Method("command", VIEW_NAME, PatroniWriteParams, PatroniWrittenResult),

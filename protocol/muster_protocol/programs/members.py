@@ -122,12 +122,17 @@ def restarted(name: str, program: Program, *, member: str) -> Program:
         raise UsageError(f"{member} starts only with its whole group: muster restart {name}")
     if not program.is_wanted:
         raise Refused("conflict", f"{name} is stopped: muster start {name}")
+    return with_restarts(program, [member])
+
+
+def with_restarts(program: Program, members: Collection[str]) -> Program:
+    """The record of a running group in which only these members start again."""
     version = program.version + 1
     return replace(
         program,
         version=version,
         in_place_since=program.in_place_since or program.version,
-        member_restarts={**program.member_restarts, member: version},
+        member_restarts=program.member_restarts | dict.fromkeys(members, version),
     )
 
 

@@ -604,7 +604,7 @@ class Program(Record, frozen=True, kw_only=True):
     """The instances of this version of a group, and of later ones, only have to replace the members
     that differ (`members`). 0: all restart."""
     member_restarts: dict[str, UInt] = {}
-    """The version with which a user has last restarted each member."""
+    """The version with which each member was last restarted."""
     secret_origins: dict[str, str] = {}
     """For each secret of a group that is older than `secrets_id`: the id that it came with."""
     quota_bytes: UInt = 0

@@ -102,6 +102,8 @@ class Rollout(Record, frozen=True, kw_only=True):
     """Of this version, or of the one from which the leader has rolled back."""
     verdicts: dict[UInt, Verdict] = msgspec.field(default_factory=dict)
     """By the number of the declaration."""
+    outdated: UInt = 0
+    """Instances of this version and of earlier ones have an outdated URL of a database."""
 
     @property
     def is_open(self) -> bool:
@@ -116,7 +118,7 @@ class Rollout(Record, frozen=True, kw_only=True):
     @property
     def continuing(self) -> tuple[int, ...]:
         """The earlier versions whose instances are as good as those of this one."""
-        return self.good_versions if self.is_return else ()
+        return tuple(x for x in self.good_versions if self.is_return and x > self.outdated)
 
 
 ROLLOUT_RECORDS: Final[Decoder[Rollout]] = Decoder(Rollout)
@@ -217,6 +219,7 @@ def _of_new_version(
         is_return=is_good and before.is_open and (before.is_new or is_rollback),
         passed=before.passed,
         verdicts=before.verdicts,
+        outdated=before.outdated,
     )
 
 

@@ -1,4 +1,8 @@
-"""`muster postgres add`. The password goes from the daemon to the program, and never comes here."""
+"""`muster postgres add`. The password goes from the daemon to the program, and never comes here.
+
+One request begins the change of a password. The primary sets it (`server.passwords`), and the
+leader gives it to the programs (`scheduler.database_urls`), also if this command is interrupted.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +16,7 @@ from muster.postgres.commands import servers
 from muster.postgres.commands.creating import declared_programs
 from muster.postgres.server.place import PSQL
 from muster.postgres.server.repairs import SET_LIMITS
-from muster.scheduler.commands import retries
+from muster.scheduler.commands import retries, verdicts
 from muster.scheduler.commands.declaring import declared, from_table
 from muster.scheduler.commands.export_tables import mismatch, table_of
 from muster_protocol.control.bases import DoneResult
@@ -28,8 +32,9 @@ if TYPE_CHECKING:
 SET_VERIFIER: Final = """
 SET log_statement = none;
 SET log_min_error_statement = panic;
-ALTER ROLE "{name}" LOGIN PASSWORD '{verifier}';
+ALTER ROLE "{name}" PASSWORD '{verifier}';
 """
+"""For a cluster or a primary of release 0.6.0, which leave this to the command."""
 
 CREATE: Final = """
 SELECT 'CREATE ROLE "{name}" LOGIN; ALTER ROLE "{name}" SET muster.connection_limit = -1'
@@ -102,23 +107,58 @@ def add(args: argparse.Namespace, context: Context) -> int:
             context.client.call("postgres.give", program=name, secret=secret, dry_run=True, **which)
     row = servers.until(context, args.name, lambda each: each.is_writable)
     script = creation_script(args.database, args.locale, row.version) + SET_LIMITS
+    script += f'ALTER ROLE "{args.database}" LOGIN;' if args.programs else ""
     servers.run_beside(context, row, row.primary, PSQL, pieces=[script.encode()])
     if not args.programs:
         return _show_without_password(context, row, args.database)
+    before = declared_programs(context)
     user = context.client.call("postgres.user", is_new=args.new_password, **which)
-    script = SET_VERIFIER.format(name=args.database, verifier=user.verifier)
-    servers.run_beside(context, row, row.primary, PSQL, pieces=[script.encode()])
-    programs = declared_programs(context)
-    holders = dict.fromkeys([*((name, secret) for name in args.programs), *user.holders])
-    for name, each in holders:
+    given = [(name, secret) for name in args.programs]
+    if not _is_set_by_cluster(context, row, args.database):
+        script = SET_VERIFIER.format(name=args.database, verifier=user.verifier)
+        row = servers.until(context, args.name, lambda each: each.is_writable)
+        servers.run_beside(context, row, row.primary, PSQL, pieces=[script.encode()])
+        given += user.holders
+    for name, each in dict.fromkeys(given):
         context.client.call("postgres.give", program=name, secret=each, **which)
-    for name in dict.fromkeys(name for name, _ in holders):
+    programs = declared_programs(context)
+    for name in dict.fromkeys(name for name, _ in given):
         if not _deploy_again(context, name, programs.get(name)):
             context.terminal.note(f"{name} gets the secret when you deploy it")
+    _await_restarts(context, [*args.programs, *(name for name, _ in user.holders)], before)
     owners = ", ".join(args.programs)
     message = f"the URL of the database {args.database} is the secret {secret} of {owners}"
     context.show(DoneResult(message=message), render.done)
     return Exit.OK
+
+
+def _is_set_by_cluster(context: Context, row: DatabaseRow, user: str) -> bool:
+    """Wait for the change of this user's password. `row`: from before it. Errors: NotDone."""
+
+    def is_over(each: DatabaseRow) -> bool:
+        return user not in each.new_passwords or not each.sets_passwords
+
+    if not row.sets_passwords:
+        return False
+    context.terminal.note(f"the cluster sets the password of {user}, also if you end this command")
+    return servers.until(context, row.name, is_over).sets_passwords
+
+
+def _await_restarts(context: Context, names: list[str], before: dict[str, Program]) -> None:
+    """A program that fails is only a warning: its database may still have to be loaded."""
+    starts = [
+        verdicts.Start(name)
+        for name, program in declared_programs(context).items()
+        if name in names and name in before and program.version != before[name].version
+        if program.is_wanted and not program.task.once
+    ]
+    for start in starts:
+        context.terminal.note(f"{start.name} restarts with the secret")
+    if starts:
+        verdicts.until_all_over(context, starts)
+    for start in starts:
+        for line in str(start.error or "").splitlines():
+            context.terminal.note(line)
 
 
 def _show_without_password(context: Context, row: DatabaseRow, database: str) -> int:
@@ -137,6 +177,5 @@ def _deploy_again(context: Context, name: str, program: Program | None) -> bool:
     if mismatch(name, program, table, context):
         return False
     fields = declared(name, from_table(table), context, directory=os.devnull)
-    if retries.put(context, replace=True, expected=basis_of(program), **fields).restarts:
-        context.terminal.note(f"{name} restarts with the secret")
+    retries.put(context, replace=True, expected=basis_of(program), **fields)
     return True

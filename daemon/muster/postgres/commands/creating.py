@@ -227,6 +227,6 @@ def replace_host(args: argparse.Namespace, context: Context) -> int:
     servers.until(context, name, has_joined)
     place(after)
     row = servers.until(context, name, lambda x: has_joined(x) and x.primary != args.old)
-    if not holders:
+    if not (holders or row.sets_passwords):
         context.terminal.note(f"for URLs that list {args.new}, repeat each muster postgres add")
     return operating.show(context, row)

@@ -2,26 +2,28 @@
 
 from __future__ import annotations
 
+import hashlib
+
 from msgspec.structs import replace
 
 from muster.control.requests import Caller
-from muster.postgres import scram
-from muster.postgres.handlers.patroni import member_addresses
 from muster.postgres.handlers.stored import StoredDatabase, no_database
 from muster.scheduler.handlers.given_secrets import given_key
 from muster.scheduler.handlers.leader import LeaderHandlers
+from muster_protocol.base import features
 from muster_protocol.control import postgres as p
 from muster_protocol.control.bases import DoneResult
 from muster_protocol.errors import LocalError, Refused
 from muster_protocol.programs.postgres import generations as g
+from muster_protocol.programs.postgres import urls
 from muster_protocol.programs.postgres.declaration import is_database, settings_of
 from muster_protocol.programs.postgres.servers import closed_ports, primary_of, standbys_of
-from muster_protocol.programs.records import DECODERS, PROGRAMS, SECRETS, Program
+from muster_protocol.programs.records import DECODERS, PROGRAMS, SECRETS, Program, secret_key
 from muster_protocol.scheduler.databases import findings, reports_of
 from muster_protocol.scheduler.overview import Overview
 from muster_protocol.scheduler.secret_files import unseal
 from muster_protocol.store.commands import KeyValue, Put
-from muster_protocol.types import Address, NodeId
+from muster_protocol.types import NodeId
 
 
 class DatabaseHandlers(LeaderHandlers):
@@ -49,6 +51,7 @@ class DatabaseHandlers(LeaderHandlers):
         program = overview.programs[name]
         database = overview.databases.get(name, g.Database())
         reports = reports_of(overview, name, names)
+        primary = primary_of(reports)
         standbys = standbys_of(reports)
         own = sorted((x for x in overview.instances if x.name == name), key=lambda x: x.epoch)
         instances = {names.get(NodeId(each.slot)): each for each in own}
@@ -69,29 +72,24 @@ class DatabaseHandlers(LeaderHandlers):
             )
 
         found = findings(overview, name, names) if program.is_wanted else ()
+        has_feature = features.CURRENT_URLS.in_cluster(self._node.cluster_version())
         return p.DatabaseRow(
             name=name,
             version=settings_of(program.task).version,
-            url=self._url(program, "USER", "DATABASE"),
-            primary=primary_of(reports),
+            url=self._endpoints(program).url("DATABASE", "").text("USER"),
+            primary=primary,
             servers=list(map(server, program.on)),
             is_writable="synchronous" in standbys.values(),
             is_stopped=not program.is_wanted,
             needs_recovery=not database.generation,
             is_restoring=database.awaits_backup,
             problems={text: fix for _, _, text, fix in found},
+            new_passwords=list(database.new_passwords),
+            sets_passwords=reports[primary].sets_passwords if primary else has_feature,
         )
 
-    def _url(self, program: Program, login: str, database: str) -> str:
-        settings = settings_of(program.task)
-        hosts = [settings.floating_ip]
-        options = "sslmode=require"
-        if not settings.address:
-            addresses = member_addresses(self._node)
-            hosts = [addresses[host] for host in program.on if host in addresses]
-            options += "&target_session_attrs=read-write&connect_timeout=3"
-        servers = ",".join(str(Address(host, settings.port)) for host in hosts)
-        return f"postgresql://{login}@{servers}/{database}?{options}"
+    def _endpoints(self, program: Program) -> urls.Endpoints:
+        return urls.endpoints_of(program, urls.member_addresses(self._node.members()))
 
     async def postgres_user(self, params: p.UserParams, caller: Caller) -> p.UserResult:
         stored = StoredDatabase(self._node, params.name)
@@ -99,9 +97,7 @@ class DatabaseHandlers(LeaderHandlers):
         fields = {"program": params.name, "database": params.database}
         self._audit.command(caller, "postgres add", fields)
         holders = await self._holders(stored, params.database) if params.is_new else []
-        credentials = await stored.credentials([params.database], is_new=params.is_new)
-        salt = self._node.entropy.token_bytes(scram.SALT_BYTES)
-        verifier = scram.verifier(credentials.passwords[params.database], salt)
+        verifier = await stored.change_password(params.database, is_new=params.is_new)
         return p.UserResult(verifier=verifier, holders=holders)
 
     async def postgres_give(self, params: p.GiveParams, caller: Caller) -> DoneResult:
@@ -115,15 +111,31 @@ class DatabaseHandlers(LeaderHandlers):
             return DoneResult(message="")
         self._audit.command(caller, "postgres add", {"program": params.program, "database": user})
         password = (await stored.credentials([user])).passwords[user]
-        url = self._url(stored.program, f"{user}:{password}", user)
+        url = self._endpoints(stored.program).url(user, password)
         key = given_key(params.program, params.secret)
-        await stored.records.write(key, stored.sealed(key, url.encode()))
+        if stored.changes_passwords:
+            await self._keep_former(stored, params)
+        await stored.records.write(key, stored.sealed(key, url.text().encode()))
+        reports = stored.database.current(await stored.epochs())
+        if (primary := primary_of(reports)) and not reports[primary].sets_passwords:
+            # Such a server confirms nothing. The caller has set the password before this request.
+            await stored.confirm({user: stored.database.new_passwords.get(user, "")})
         return DoneResult(message=f"{params.program} gets the URL as its secret {params.secret}")
+
+    async def _keep_former(self, stored: StoredDatabase, params: p.GiveParams) -> None:
+        """Earlier versions of the program keep their right to the database that it has had."""
+        given = await stored.records.read(given_key(params.program, params.secret))
+        url = self._opened(given) if given else None
+        if url is not None and not await self._is_url_of(stored, params.database, url):
+            digest = hashlib.sha256(url.text().encode()).hexdigest()[:16]
+            key = secret_key(params.program, params.secret, f"{urls.GIVEN}-{digest}")
+            await stored.records.write(key, stored.sealed(key, url.text().encode()))
 
     async def _has_other_url(self, stored: StoredDatabase, params: p.GiveParams) -> bool:
         given = await stored.records.read(given_key(params.program, params.secret))
         if given is not None:
-            return await self._is_url_of(stored, params.database, given) is False
+            url = self._opened(given)
+            return url is not None and not await self._is_url_of(stored, params.database, url)
         entry = await stored.records.read(PROGRAMS + params.program)
         own = DECODERS[PROGRAMS].decode(entry.value).task.secrets if entry else ()
         return any(each.rpartition("/")[2] == params.secret for each in own)
@@ -133,24 +145,24 @@ class DatabaseHandlers(LeaderHandlers):
         for item in await stored.records.list_again(SECRETS):
             parts = item.key.removeprefix(SECRETS).split("/")
             holder = parts[0], parts[-1]
-            if item.key == given_key(*holder) and await self._is_url_of(stored, database, item):
+            url = self._opened(item) if item.key == given_key(*holder) else None
+            if url is not None and await self._is_url_of(stored, database, url):
                 holders.append(holder)
         return holders
 
-    async def _is_url_of(
-        self, stored: StoredDatabase, database: str, given: KeyValue
-    ) -> bool | None:
-        """A database stays the same while either its password or one of its addresses does. None if
-        another cluster has sealed the secret, so that no program gets it."""
+    def _opened(self, given: KeyValue) -> urls.Url | None:
+        """None if another cluster has sealed the secret, so that no program gets it."""
         try:
-            url = unseal(self._node.keys(), given.key, given.value).decode()
+            return urls.parse_url(unseal(self._node.keys(), given.key, given.value))
         except LocalError:
             return None
-        user, password, servers = _parts(url)
-        if user != database:
+
+    async def _is_url_of(self, stored: StoredDatabase, database: str, url: urls.Url) -> bool:
+        """A database stays the same while either its password or one of its addresses does."""
+        if url.user != database:
             return False
-        is_here = not servers.isdisjoint(_parts(self._url(stored.program, user, user))[2])
-        return is_here or password == (await stored.credentials([])).passwords.get(user)
+        is_here = self._endpoints(stored.program).are_in(url)
+        return is_here or url.password == (await stored.credentials([])).passwords.get(database)
 
     async def postgres_await_backup(
         self, params: p.AwaitBackupParams, caller: Caller
@@ -180,10 +192,3 @@ class DatabaseHandlers(LeaderHandlers):
             if await stored.found(g.Founding(host, params.source, heirs)):
                 self._audit.command(caller, "postgres recover", {"program": name, "node": host})
                 return DoneResult(message=f"{name} goes on from {host}")
-
-
-def _parts(url: str) -> tuple[str, str, set[str]]:
-    """Its user, password and servers. `urlsplit` refuses a list of IPv6 addresses."""
-    login, _, servers = url.split("/")[2].partition("@")
-    user, _, password = login.partition(":")
-    return user, password, set(servers.split(","))

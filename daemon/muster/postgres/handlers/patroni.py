@@ -9,15 +9,16 @@ from msgspec.structs import replace
 
 from muster.access.authority import Authority
 from muster.control.requests import Caller, Handlers
-from muster.postgres.handlers.stored import StoredDatabase
+from muster.postgres.handlers.stored import SERVER_USERS, StoredDatabase
 from muster.scheduler.handlers.ports import ProgramHandlerContext
 from muster.store.handlers.stored_records import consistency_of
 from muster_protocol.base import features
-from muster_protocol.base.wire.membership import MemberState
 from muster_protocol.control import postgres as p
+from muster_protocol.control.bases import DoneResult
 from muster_protocol.errors import Refused
 from muster_protocol.programs.postgres import generations as g
 from muster_protocol.programs.postgres.declaration import settings_of
+from muster_protocol.programs.postgres.urls import member_addresses
 from muster_protocol.store.history import WatchKeys
 
 
@@ -33,7 +34,10 @@ class PatroniHandlers(Handlers[ProgramHandlerContext]):
         while True:  # again if somebody else was faster
             database = await stored.read()
             epochs = await stored.epochs()
-            report = replace(params.report, epoch=epochs.get(host, 0))
+            sets_passwords = params.report.sets_passwords and stored.changes_passwords
+            report = replace(
+                params.report, epoch=epochs.get(host, 0), sets_passwords=sets_passwords
+            )
             if not features.SERVER_FAULTS.in_cluster(self._node.cluster_version()):
                 report = replace(report, fault="")
             database = g.with_report(database, host, report)
@@ -44,8 +48,13 @@ class PatroniHandlers(Handlers[ProgramHandlerContext]):
             else:
                 is_stored = await stored.store(database)
             if is_stored:
-                hosts = member_addresses(self._node)
+                hosts = member_addresses(self._node.members())
                 return p.ServerOrdersResult(database=stored.database, hosts=hosts)
+
+    async def patroni_confirm(self, params: p.ServerConfirmParams, caller: Caller) -> DoneResult:
+        _require_server(params.name, caller)
+        await StoredDatabase(self._node, params.name).confirm(params.verifiers)
+        return DoneResult(message="the programs get the new passwords")
 
     async def patroni_secrets(
         self, params: p.DatabaseParams, caller: Caller
@@ -53,15 +62,14 @@ class PatroniHandlers(Handlers[ProgramHandlerContext]):
         _require_server(params.name, caller)
         stored = StoredDatabase(self._node, params.name)
         await stored.read()
-        users = "postgres", "replicator", "patroni-api"
-        credentials = await stored.credentials(users)
+        credentials = await stored.credentials(SERVER_USERS)
         names = filter(
             None, (self._node.address.host, settings_of(stored.program.task).floating_ip)
         )
         authority = Authority(credentials.authority)
         issued = authority.issue(list(names), wall=self._clock.wall(), peer=params.name)
         return p.ServerSecretsResult(
-            passwords={user: credentials.passwords[user] for user in users},
+            passwords={user: credentials.passwords[user] for user in SERVER_USERS},
             files={"ca.pem": issued.authority, "server.pem": issued.certificate + issued.key},
         )
 
@@ -107,12 +115,6 @@ class PatroniHandlers(Handlers[ProgramHandlerContext]):
         if not generation or (await stored.read()).generation != generation:
             raise Refused("not-found", f"the database {name} was restored or recovered")
         return stored
-
-
-def member_addresses(node: ProgramHandlerContext) -> dict[str, str]:
-    """The members' IP addresses by name. A reinstalled host has a failed twin, which yields."""
-    members = sorted(node.members(), key=lambda each: each.state is MemberState.ALIVE)
-    return {x.name: x.address.host for x in members if x.state is not MemberState.LEFT}
 
 
 def _require_server(name: str, caller: Caller) -> None:

@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 import msgspec
 from msgspec.structs import replace
 
 from muster.access.authority import new_authority
+from muster.postgres import scram
 from muster.scheduler.handlers.ports import ProgramHandlerContext
 from muster.store.handlers.stored_records import StoredRecords, as_error
+from muster_protocol.base import features
 from muster_protocol.control.postgres import PatroniValue
 from muster_protocol.errors import LocalError, Refused
 from muster_protocol.programs.postgres import generations as g
 from muster_protocol.programs.postgres.declaration import is_database
+from muster_protocol.programs.postgres.urls import Credentials, credentials_key
 from muster_protocol.programs.records import (
     ALLOCATIONS,
     DECODERS,
@@ -23,7 +26,6 @@ from muster_protocol.programs.records import (
     Program,
     allocation_key,
     record_bytes,
-    secret_key,
 )
 from muster_protocol.scheduler.secret_files import NONCE_BYTES, seal, unseal
 from muster_protocol.store.commands import Condition, Delete, Put, Transacted, Transaction
@@ -60,12 +62,7 @@ PATRONI_CONFIG: Final = {
 }
 """The first dynamic configuration. `patronictl edit-config` changes it."""
 
-
-class Credentials(msgspec.Struct, frozen=True):
-    """The database's own certificate authority, and the passwords by user."""
-
-    authority: bytes
-    passwords: dict[str, str] = {}
+SERVER_USERS: Final = ("postgres", "replicator", "patroni-api")
 
 
 class StoredDatabase:
@@ -93,6 +90,12 @@ class StoredDatabase:
                 return self.database
         raise no_database(self._name)
 
+    @property
+    def changes_passwords(self) -> bool:
+        """Just after its start, this node may not know the cluster version yet."""
+        is_in_use = any(each.sets_passwords for each in self.database.reports.values())
+        return is_in_use or features.CURRENT_URLS.in_cluster(self._node.cluster_version())
+
     async def epochs(self) -> dict[str, int]:
         """Those of its running instances, by host."""
         names = self._node.names()
@@ -102,13 +105,15 @@ class StoredDatabase:
             if (allocation := DECODERS[ALLOCATIONS].decode(item.value)).session
         }
 
-    async def store(self, database: g.Database, *changes: Put | Delete) -> bool:
-        """False if somebody else has changed the record since `read`."""
+    async def store(
+        self, database: g.Database, *changes: Put | Delete, guards: Sequence[Condition] = ()
+    ) -> bool:
+        """False if somebody else has changed the record since `read`, or a guard fails."""
         if database == self.database and not changes:
             return True
-        condition = Condition(self._key, "revision", "=", self._revision)
+        conditions = Condition(self._key, "revision", "=", self._revision), *guards
         put = Put(self._key, record_bytes(database))
-        result = await self.records.execute(Transaction((condition,), (put, *changes)))
+        result = await self.records.execute(Transaction(conditions, (put, *changes)))
         if not isinstance(result, Transacted):
             raise as_error(result, self._key)
         if result.succeeded:
@@ -121,35 +126,67 @@ class StoredDatabase:
         keys = {x.key: x.value for x in await self.records.list_prefix(f"{g.PATRONI}{self._name}/")}
         config = g.patroni_key(self._name, generation, g.CONFIG_KEY)
         sync = {"leader": founding.founder, "sync_standby": None}
+        # After a restore or a recovery, the data may have other passwords than the store.
+        passwords = (await self.credentials([])).passwords if self.changes_passwords else {}
+        again = {x: self._verifier(each) for x, each in passwords.items() if x not in SERVER_USERS}
         return await self.store(
-            founding.record(self.database, generation),
+            replace(founding.record(self.database, generation), new_passwords=again),
             *(Delete(key) for key in keys if key != config),
             _put(config, _resumed(keys[config]) if config in keys else PATRONI_CONFIG),
             _put(g.patroni_key(self._name, generation, "sync"), sync),
         )
 
-    async def credentials(self, users: Sequence[str], *, is_new: bool = False) -> Credentials:
-        """The credentials, with a password for each of these users. They are sealed like a secret
-        file, but under a name that `muster rm` leaves alone. `is_new`: replace those passwords."""
-        node = self._node
-        key = secret_key(f"{self._name} (PostgreSQL)", "passwords")
+    async def credentials(self, users: Sequence[str]) -> Credentials:
+        """The credentials, with a password for each of these users."""
         while True:  # again if somebody else was faster
-            entry = await self.records.read(key)
-            before = None
-            if entry is not None:
-                # A new primary sets its passwords, so a restore can do without the former secret.
-                is_founded = any(x.role == "primary" for x in self.database.reports.values())
-                with contextlib.nullcontext() if is_founded else contextlib.suppress(LocalError):
-                    opened = unseal(node.keys(), key, entry.value)
-                    before = msgspec.json.decode(opened, type=Credentials)
-            after = before or Credentials(new_authority(self._name, wall=node.clock.wall()))
-            made = {x: self._random_text() for x in users if is_new or x not in after.passwords}
-            if not made:
-                return after
-            after = replace(after, passwords=after.passwords | made)
-            sealed = self.sealed(key, msgspec.json.encode(after))
-            if await self.records.write(key, sealed, expected=entry.revision if entry else 0):
-                return after
+            revision, before = await self._read_credentials()
+            made = {x: self._random_text() for x in users if x not in before.passwords}
+            put = self._put_passwords(before, made)
+            if not made or await self.records.write(put.key, put.value, expected=revision):
+                return replace(before, passwords=before.passwords | made)
+
+    async def change_password(self, user: str, *, is_new: bool) -> str:
+        """Store a user's password, together with the order to set it. Returns its verifier."""
+        while True:  # again if somebody else was faster
+            database = await self.read()
+            revision, before = await self._read_credentials()
+            is_kept = user in before.passwords and not is_new
+            password = before.passwords[user] if is_kept else self._random_text()
+            verifier = self._verifier(password)
+            if self.changes_passwords:
+                database = replace(
+                    database, new_passwords=database.new_passwords | {user: verifier}
+                )
+            put = self._put_passwords(before, {user: password})
+            if await self.store(
+                database, put, guards=[Condition(put.key, "revision", "=", revision)]
+            ):
+                return verifier
+
+    async def confirm(self, verifiers: Mapping[str, str]) -> None:
+        """Store that PostgreSQL has these new passwords."""
+        while not await self.store(g.with_passwords_set(await self.read(), verifiers)):
+            pass  # somebody else was faster
+
+    async def _read_credentials(self) -> tuple[int, Credentials]:
+        """With their revision. If there are none yet, they are new."""
+        key = credentials_key(self._name)
+        if (entry := await self.records.read(key)) is not None:
+            # A new primary sets its passwords, so a restore can do without the former secret.
+            is_founded = any(x.role == "primary" for x in self.database.reports.values())
+            with contextlib.nullcontext() if is_founded else contextlib.suppress(LocalError):
+                opened = unseal(self._node.keys(), key, entry.value)
+                return entry.revision, msgspec.json.decode(opened, type=Credentials)
+        authority = new_authority(self._name, wall=self._node.clock.wall())
+        return entry.revision if entry else 0, Credentials(authority)
+
+    def _put_passwords(self, before: Credentials, passwords: dict[str, str]) -> Put:
+        key = credentials_key(self._name)
+        after = replace(before, passwords=before.passwords | passwords)
+        return Put(key, self.sealed(key, msgspec.json.encode(after)))
+
+    def _verifier(self, password: str) -> str:
+        return scram.verifier(password, self._node.entropy.token_bytes(scram.SALT_BYTES))
 
     def sealed(self, key: str, content: bytes) -> bytes:
         nonce = self._node.entropy.token_bytes(NONCE_BYTES)

@@ -13,13 +13,14 @@ from muster.context import HostContext
 from muster.store.handlers.stored_records import StoredRecords
 from muster_protocol.control.programs import PutParams
 from muster_protocol.errors import LocalError
+from muster_protocol.programs.postgres.urls import GIVEN
 from muster_protocol.programs.records import secret_key
 from muster_protocol.programs.workloads import has_own_process
 from muster_protocol.scheduler.secret_files import unseal
 
 
 def given_key(program: str, secret: str) -> str:
-    return secret_key(program, secret, ".given")
+    return secret_key(program, secret, GIVEN)
 
 
 async def with_given_secrets(

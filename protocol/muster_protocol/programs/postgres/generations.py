@@ -54,6 +54,8 @@ class Report(Record, frozen=True, kw_only=True):
     fault: Fault = ""
     """With a fault, `note` is PostgreSQL's message. `refuses-one` is about one application."""
     note: str = ""
+    sets_passwords: bool = False
+    """As the primary, it sets `Database.new_passwords`. A server of release 0.6.0 does not."""
     epoch: int = 0
     """The daemon sets this. The report counts while its instance has this epoch."""
 
@@ -82,6 +84,9 @@ class Database(Record, frozen=True, kw_only=True):
     """Other programs wait for its first commit, because the whole cluster is being restored."""
     reports: dict[str, Report] = msgspec.field(default_factory=dict)
     """By the name of the host."""
+    new_passwords: dict[str, str] = msgspec.field(default_factory=dict)
+    """The unfinished changes of passwords, by user: the salted hash until the primary has set it,
+    and then "" until the leader has updated the programs (`scheduler.database_urls`)."""
 
     def in_cluster(self, cluster: str) -> Database:
         """The part of this record that holds in this cluster."""
@@ -140,6 +145,13 @@ def with_report(database: Database, host: str, report: Report) -> Database:
         source="" if is_current and host == database.founder else database.source,
         holds_programs=database.holds_programs and not (is_current and report.standbys),
     )
+
+
+def with_passwords_set(database: Database, verifiers: Mapping[str, str]) -> Database:
+    """The record once PostgreSQL has these hashes. A change that has come since stays unset."""
+    changes = database.new_passwords.items()
+    after = {user: "" if verifiers.get(user) == each else each for user, each in changes}
+    return msgspec.structs.replace(database, new_passwords=after)
 
 
 def patroni_key(name: str, generation: str, key: str) -> str:

@@ -50,7 +50,7 @@ NEEDS = {
     ("view", "named"): """programs.list programs.explain programs.history programs.moves
         programs.removed-folders
         programs.data volumes.snapshots blobs.list variables.list postgres.list patroni.report
-        patroni.secrets patroni.keys patroni.write""",
+        patroni.confirm patroni.secrets patroni.keys patroni.write""",
     ("view", "all"): """info agents discovery keys votes debug.metrics hosts.fences health
         health.history health.performance""",
     ("use", "any"): """leases.open leases.renew leases.end queues.vouch signals.tail
@@ -232,6 +232,8 @@ def params_of(method, name):
             params[field.name] = SAMPLES.get(field.name, plain)
     if method == "patroni.report":
         params["report"] = {"role": "primary"}
+    if method == "patroni.confirm":
+        params["verifiers"] = {}
     if method == "postgres.give":
         params["program"] = name
     if method == "patroni.write":

@@ -47,7 +47,7 @@ def test_each_request_has_a_typed_method() -> None:
         "exec.start",
         "ingress.backends",
         *(f"ingress.{each}" for each in ("publish", "published", "report")),
-        *(f"patroni.{each}" for each in ("keys", "report", "secrets", "write")),
+        *(f"patroni.{each}" for each in ("confirm", "keys", "report", "secrets", "write")),
         *(f"postgres.{each}" for each in ("await-backup", "found", "give", "list", "user")),
         "programs.removed-folders",
         "queues.vouch",

@@ -1,0 +1,41 @@
+"""The primary's part in a change of an application's password: it sets it in PostgreSQL."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from muster.client.blocking import Client
+from muster.postgres.server.place import PSQL, run_tool
+from muster_protocol.control.postgres import ServerOrdersResult
+from muster_protocol.programs.postgres.servers import standbys_of
+
+COMMIT_TIMEOUT_S: Final = 5.0
+"""The server does not report meanwhile."""
+
+BEGIN: Final = """
+SET log_statement = none;
+SET log_min_error_statement = panic;
+SET default_transaction_read_only = off;
+SET synchronous_commit = on;
+SET lock_timeout = '2s';
+BEGIN;
+LOCK pg_authid IN SHARE ROW EXCLUSIVE MODE;
+"""
+"""A commit that waits for a standby outlives its psql, so later attempts must not pile up behind
+it. Without the lock, another change of the same role could fail. Logins do not wait for it."""
+
+SET_VERIFIER: Final = """
+SELECT 'ALTER ROLE "{user}" PASSWORD ''{verifier}'''
+    WHERE to_regrole('"{user}"') IS NOT NULL \\gexec
+"""
+"""A restored database may lack the role. `muster postgres add` creates it, and asks again."""
+
+
+def set_new_passwords(client: Client, name: str, orders: ServerOrdersResult) -> None:
+    """Call this after each report of the primary of the database `name`. It confirms only what a
+    standby has, too, so a failover cannot undo it. Errors: MusterError, OSError."""
+    verifiers = {user: each for user, each in orders.database.new_passwords.items() if each}
+    if verifiers and "synchronous" in standbys_of(orders.database.reports).values():
+        changes = (SET_VERIFIER.format(user=x, verifier=each) for x, each in verifiers.items())
+        run_tool(*PSQL, text=f"{BEGIN}{''.join(changes)}COMMIT;", timeout_s=COMMIT_TIMEOUT_S)
+        client.call("patroni.confirm", name=name, verifiers=verifiers)
