@@ -38,14 +38,15 @@ AS_POSTGRES = ("unshare", "--map-user=postgres", "--map-group=postgres")
 
 
 @pytest.fixture
-def hosts(tmp_path: Path) -> Iterator[LocalCluster]:
+def hosts(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[LocalCluster]:
+    count = getattr(request, "param", 3)
     settings = {"worker": {"users": ["postgres"]}}
-    with lan(f"pg{os.getpid()}", 3) as network, nodes_on(network, tmp_path, settings) as cluster:
+    with lan(f"pg{os.getpid()}", count) as net, nodes_on(net, tmp_path, settings) as cluster:
         for node in cluster.nodes:
             node.prefix += AS_POSTGRES
             node.start_host()
         with cluster.wait_for_leader().client() as client:
-            wait_for(lambda: len(client.programs.list().hosts) == 3, 60, "a worker is missing")
+            wait_for(lambda: len(client.programs.list().hosts) == count, 60, "a worker is missing")
         yield cluster
 
 
@@ -203,6 +204,78 @@ def test_a_database_repairs_or_reports_what_patroni_overlooks(hosts: LocalCluste
     os.kill(int((data / "postmaster.pid").read_text().split()[0]), signal.SIGINT)
     await_problem('could not access file "typo"')
     assert "needs a new clone" not in muster("logs db -n 100000")
+
+
+GROUP = """
+[group]
+on = ["n4"]
+[[group.members]]
+name = "app"
+command = ["sh", "-c", "cat $MUSTER_SECRETS/database-url >{0}/app; exec sleep 1d"]
+secret = ["database-url"]
+[[group.members]]
+name = "cache"
+command = ["sh", "-c", "echo started >>{0}/cache; exec sleep 1d"]
+"""
+
+
+@pytest.mark.parametrize("hosts", [4], indirect=True)
+def test_programs_follow_a_password_whose_command_was_killed_and_a_new_host(
+    hosts: LocalCluster, tmp_path: Path
+) -> None:
+    muster = functools.partial(run_muster, hosts)
+
+    def urls() -> list[str]:
+        return [(tmp_path / name).read_text() for name in ("web", "app")]
+
+    def admits(url: str) -> bool:
+        psql = *hosts.nodes[1].prefix, "psql", "-w", url, "-c", "SELECT"
+        return subprocess.run(psql, capture_output=True).returncode == 0
+
+    def database() -> dict:
+        return json.loads(muster("postgres status --json"))["databases"][0]
+
+    muster("postgres create db --on n1,n2,n3")
+    muster("postgres add db shop --for web --for group")
+    for version in (1, 2):
+        script = f"cat $MUSTER_SECRETS/database-url >{tmp_path}/web; exec sleep {version}d"
+        muster("run --name web --replace -- sh -c", script)
+    (tmp_path / "group.toml").write_text(GROUP.format(tmp_path))
+    muster(f"apply {tmp_path}/group.toml --yes --keep-secrets")
+    old, shared = urls()
+    assert shared == old
+    assert admits(old)
+
+    # The primary's server is frozen, so only its successor can set the password.
+    data = muster("postgres psql db -- -Atc", "SHOW data_directory").strip()
+    first = database()["primary"]
+    (server,) = (
+        each
+        for each in psutil.process_iter(["cmdline", "environ"])
+        if (each.info["environ"] or {}).get("PGDATA") == data
+        if each.info["cmdline"][2:] == ["muster.postgres", "serve"]
+    )
+    server.suspend()
+    change = "postgres add db shop --for web --new-password"
+    argv = [*MUSTER, "--socket", hosts.nodes[1].socket, *change.split()]
+    with subprocess.Popen(argv, stderr=subprocess.PIPE) as command:
+        assert b"the cluster sets the password" in command.stderr.readline()
+        command.kill()
+    assert database()["new_passwords"] == ["shop"]
+    assert admits(old)
+    next(node for node in hosts.nodes if node.name == first).worker.kill()
+    wait_for(lambda: old not in urls() and all(map(admits, urls())), 120, "the change is lost")
+    assert database()["primary"] != first
+    assert not admits(old)
+    assert (tmp_path / "cache").read_text() == "started\n"
+
+    muster(f"postgres replace db {first} n4")
+    new_host = hosts.nodes[3].host
+    wait_for(lambda: all(new_host in url for url in urls()), 60, "the programs lack the new host")
+    (tmp_path / "web").unlink()
+    muster("rollback web --yes")
+    assert database()["url"].split("@")[1].split("/")[0] in urls()[0]
+    assert admits(urls()[0])
 
 
 @pytest.fixture
