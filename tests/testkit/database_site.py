@@ -28,6 +28,7 @@ from muster.scheduler.secret_upkeep import SecretUpkeep
 from muster_protocol.control.methods import METHODS
 from muster_protocol.programs.postgres.declaration import Settings, declarations
 from muster_protocol.programs.postgres.generations import Report
+from muster_protocol.programs.postgres.servers import passwords_to_set
 from muster_protocol.scheduler.secret_files import contents
 from testkit.commandline import muster
 from testkit.program_cluster import KEYS, ME, ObedientCluster, ProgramsDaemon
@@ -174,7 +175,8 @@ class DatabaseSite:
                 )
             orders = ask("patroni.report", name=name, report=report)
         self._generations[name] = orders.database.generation
-        if self.is_old or report.role != "primary":
+        verifiers = passwords_to_set(orders.database)
+        if self.is_old or report.role != "primary" or not verifiers:
             return
 
         def run_tool(*_argv, text, timeout_s):
@@ -183,6 +185,6 @@ class DatabaseSite:
         self._patch(passwords, "run_tool", run_tool)
         client = SimpleNamespace(call=functools.partial(self._step, "primary", ask))
         try:
-            passwords.set_new_passwords(client, name, orders)
+            passwords.set_new_passwords(client, name, verifiers)
         except Killed:
             self.primary = others[0]

@@ -211,6 +211,9 @@ def findings(overview: Overview, name: str, names: Names) -> Iterator[Finding]:
         yield _of_refusal(name, primary, reports[primary], is_outage=True)
     elif late := [x for x in hosts if x != primary and standbys.get(x, "behind") == "behind"]:
         yield _of_late_standbys(name, late, reports, drained)
+    if users := ", ".join(sorted(user for user, each in database.new_passwords.items() if each)):
+        text = f"{subject} has not set the new password of {users}, so the old one is still valid"
+        yield "database-password", Severity.WARNING, text, logs
     yield from _of_servers(name, reports)
 
 

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Final
 
 from muster.client.blocking import Client
 from muster.postgres.server.place import PSQL, run_tool
-from muster_protocol.control.postgres import ServerOrdersResult
-from muster_protocol.programs.postgres.servers import standbys_of
 
 COMMIT_TIMEOUT_S: Final = 5.0
 """The server does not report meanwhile."""
@@ -31,11 +30,9 @@ SELECT 'ALTER ROLE "{user}" PASSWORD ''{verifier}'''
 """A restored database may lack the role. `muster postgres add` creates it, and asks again."""
 
 
-def set_new_passwords(client: Client, name: str, orders: ServerOrdersResult) -> None:
-    """Call this after each report of the primary of the database `name`. It confirms only what a
-    standby has, too, so a failover cannot undo it. Errors: MusterError, OSError."""
-    verifiers = {user: each for user, each in orders.database.new_passwords.items() if each}
-    if verifiers and "synchronous" in standbys_of(orders.database.reports).values():
-        changes = (SET_VERIFIER.format(user=x, verifier=each) for x, each in verifiers.items())
-        run_tool(*PSQL, text=f"{BEGIN}{''.join(changes)}COMMIT;", timeout_s=COMMIT_TIMEOUT_S)
-        client.call("patroni.confirm", name=name, verifiers=verifiers)
+def set_new_passwords(client: Client, name: str, verifiers: Mapping[str, str]) -> None:
+    """`name`: that of the database. This confirms only what a standby has, too, so a failover
+    cannot undo it. Errors: MusterError, OSError."""
+    changes = (SET_VERIFIER.format(user=x, verifier=each) for x, each in verifiers.items())
+    run_tool(*PSQL, text=f"{BEGIN}{''.join(changes)}COMMIT;", timeout_s=COMMIT_TIMEOUT_S)
+    client.call("patroni.confirm", name=name, verifiers=verifiers)

@@ -14,6 +14,7 @@ from muster.postgres.server.adapter import Adapter
 from muster.postgres.server.checks import Checks
 from muster.postgres.server.keys import REQUEST_TIMEOUT_S, Keys, listing_of
 from muster.postgres.server.observer import Observer, report_at_rest, report_of
+from muster.postgres.server.passwords import set_new_passwords
 from muster.postgres.server.patroni import Patroni, runs_as_primary
 from muster.postgres.server.place import PSQL, Place, log, run_tool
 from muster_protocol.control.postgres import ServerOrdersResult, ServerSecretsResult
@@ -75,6 +76,8 @@ class Steps:
                 stamps.advance(self._place, self._keys)
             case m.SetPasswords():
                 repairs.set_passwords(self._passwords)
+            case m.ChangePasswords(verifiers):
+                set_new_passwords(self._client, self._place.name, verifiers)
             case m.SetLimits():
                 repairs.set_limits()
             case m.RenewSlot(name):

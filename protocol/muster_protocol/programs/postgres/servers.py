@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
-from muster_protocol.programs.postgres.generations import Report, Standby
+from muster_protocol.programs.postgres.generations import Database, Report, Standby
 
 
 def primary_of(reports: Mapping[str, Report]) -> str:
@@ -20,6 +20,14 @@ def standbys_of(reports: Mapping[str, Report]) -> dict[str, Standby]:
     streaming = reports[primary].standbys if primary else {}
     standbys = [host for host, each in reports.items() if each.role == "standby"]
     return {host: state for host, state in streaming.items() if host in standbys}
+
+
+def passwords_to_set(database: Database) -> dict[str, str]:
+    """The hashes that the primary has to set now, by user. Without a standby, the commit would
+    wait. `database` has only current reports."""
+    if "synchronous" not in standbys_of(database.reports).values():
+        return {}
+    return {user: each for user, each in database.new_passwords.items() if each}
 
 
 def closed_ports(reports: Mapping[str, Report]) -> dict[str, str]:

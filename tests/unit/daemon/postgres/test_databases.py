@@ -206,6 +206,13 @@ async def test_a_fault_is_a_problem_in_the_servers_words(site: Site, role, fault
     assert problem.text.endswith(": its own words")
 
 
+async def test_a_password_that_is_not_set_is_a_problem(site: Site) -> None:
+    await site.serve("synchronous", "streaming", sets_passwords=True)
+    await site.ask("postgres.user", database="shop", is_new=True)
+    (text,) = (await site.ask("postgres.list")).databases[0].problems
+    assert "has not set the new password of shop" in text
+
+
 async def test_an_older_cluster_stores_the_message_but_no_fault(site: Site) -> None:
     site.daemon.node.cluster_version = lambda: 7
     database = await site.report(2, "starting", fault="cannot-start", note="its own words")

@@ -23,7 +23,7 @@ from msgspec.structs import replace
 
 from muster_protocol.effects import DeadlineReached, Effect, earliest
 from muster_protocol.programs.postgres.generations import Report
-from muster_protocol.programs.postgres.servers import primary_of, standbys_of
+from muster_protocol.programs.postgres.servers import passwords_to_set, primary_of, standbys_of
 from muster_protocol.programs.postgres.supervision import messages as m
 from muster_protocol.programs.postgres.supervision.handover import Handover
 from muster_protocol.programs.postgres.supervision.health import KILLED, Health
@@ -194,7 +194,7 @@ class SupervisorMachine:
         if self._handover is not None:
             self._rounds.add(*self._handover.steps(seen, now))
             return
-        report = self._health.added_to(seen.report)
+        report = replace(self._health.added_to(seen.report), sets_passwords=True)
         self._rounds.report(replace(report, note=OLD_COPY) if self._is_old_copy else report, now)
         if is_primary and not self._has_set_passwords:
             self._rounds.add(m.SetPasswords())
@@ -218,6 +218,8 @@ class SupervisorMachine:
             self._effects.append(m.Log(text))
             self._stop_server(now, by=now + STOP_TIMEOUT_S)
         else:
+            if self._seen.report.role == "primary" and (verifiers := passwords_to_set(database)):
+                self._rounds.add(m.ChangePasswords(verifiers))
             self._supervise(orders, now)
 
     def _on_prepared(self, prepared: m.Prepared) -> None:

@@ -83,6 +83,12 @@ class SetPasswords(Step, frozen=True):
     """Restore the roles `postgres` and `replicator` on this primary."""
 
 
+class ChangePasswords(Step, frozen=True):
+    """Set these hashes of applications' passwords, by user, and confirm them to the daemon."""
+
+    verifiers: dict[str, str]
+
+
 class SetLimits(Step, frozen=True):
     """Give the applications' roles their shares of the connections."""
 
