@@ -200,6 +200,11 @@ class Incidents:
         yield from self._reports(server, "bad setting")
         yield self._rng.uniform(30, 90)
         server.host.has_bad_setting = False
+        if server is self._third and self._rng.random() < 0.3:
+            server.host.recovery_s = 60.0
+            yield 20
+            report = self._world.reports.get(server.host.name)
+            yield from self._throughout(1, lambda: report and not report.fault, "it is recovering")
 
     def lost_slot(self) -> Waits:
         self._primary.host.slots.discard(self._third.host.name)

@@ -119,13 +119,16 @@ class Checks:
 
     def _is_postmaster_silent(self) -> bool:
         with socket.socket(socket.AF_UNIX) as connection:
-            connection.settimeout(REPLY_TIMEOUT_S)
+            # With Python's own timeout, a full backlog would fail the connection at once.
+            timeout = struct.pack("ll", int(REPLY_TIMEOUT_S), 0)
+            for option in (socket.SO_SNDTIMEO, socket.SO_RCVTIMEO):
+                connection.setsockopt(socket.SOL_SOCKET, option, timeout)
             try:
                 connection.connect(f"{self._place.runtime}/.s.PGSQL.{self._place.settings.port}")
                 connection.sendall(SSL_REQUEST)
                 connection.recv(1)
             except OSError as error:  # psql has better words for the others
-                return isinstance(error, (TimeoutError, BlockingIOError))
+                return isinstance(error, BlockingIOError)
         return False
 
     def _replication(self, check: m.Check) -> m.Replication:

@@ -92,6 +92,19 @@ def test_a_blocked_port_and_the_error_of_a_stopped_server_are_found(place: Place
     assert found.admission == m.Admission(outcome="down", error="no memory")
 
 
+@pytest.mark.usefixtures("postmaster")
+def test_a_postmaster_that_accepts_nobody_hangs(place: Place, monkeypatch) -> None:
+    """The second check finds its backlog full."""
+    monkeypatch.setattr(checks, "REPLY_TIMEOUT_S", 1)
+    monkeypatch.chdir(place.runtime)  # the path of a socket must be short
+    place.runtime = Path()
+    checking = checks.Checks(place, Mock(), Mock(), "127.0.0.1", "")
+    with socket.socket(socket.AF_UNIX) as listener:
+        listener.bind(f".s.PGSQL.{place.settings.port}")
+        listener.listen(0)
+        assert [checking.admission().outcome for _ in range(2)] == ["hangs", "hangs"]
+
+
 def test_a_clone_that_patroni_has_not_taken_is_an_error(place: Place) -> None:
     with pytest.raises(LocalError, match="Patroni does not answer"):
         observer_of(place).reinitialize()

@@ -31,7 +31,8 @@ class Health:
         self.standstill = Standstill()
         self._closed_ports: dict[str, int] = {}
         self._admission = m.Admission(outcome="down")
-        """The newest one, apart from those that have met an attempt to start."""
+        """The newest one, apart from a single one that has met an attempt to start."""
+        self._was_starting = False
         self._downs = 0
         self._refusals = 0
         self._hangs = 0
@@ -58,9 +59,10 @@ class Health:
         is_refusal = outcome in ("refuses-one", "refuses-all", "hangs")
         self._refusals = self._refusals + 1 if is_refusal else 0
         self._hangs = self._hangs + 1 if outcome == "hangs" else 0
-        if outcome != "starting":
+        if outcome != "starting" or self._was_starting:
             self._admission = checked.admission
             self._downs = self._downs + 1 if outcome == "down" else 0
+        self._was_starting = outcome == "starting"
         self.was_killed &= outcome in ("down", "hangs")
         self.standstill.on_check(checked.replication, now)
 
