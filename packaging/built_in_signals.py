@@ -216,6 +216,17 @@ _OTHERS: Final = Family(
     {},
     (
         BuiltIn(
+            "cluster.host.undrained",
+            Scope.CLUSTER,
+            "the leader has undone a drain",
+            {
+                "node": "the name of the host",
+                "programs": "the databases that could not commit without it",
+                "why": "the same in words",
+                "name": "always empty",
+            },
+        ),
+        BuiltIn(
             "cluster.agent.doubled",
             Scope.CLUSTER,
             "a program's systemd unit or floating address is active on too many hosts",

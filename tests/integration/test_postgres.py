@@ -19,7 +19,7 @@ import psutil
 import pytest
 
 from hostkit.network import can_make_namespaces, lan, nodes_on
-from muster.node.commands.local_cluster import LocalCluster, wait_for
+from muster.node.commands.local_cluster import LocalCluster, ask, wait_for
 from muster.postgres.server import config, copies
 from muster.postgres.server.place import PSQL, Place, run_tool
 
@@ -117,6 +117,40 @@ def test_a_database_serves_stops_in_order_and_returns_from_a_backup(
     assert "saved" in query("TABLE orders")
     aside = "n?/data/var/lib/postgresql/muster/db/aside-*/PG_VERSION"
     wait_for(lambda: len(list(tmp_path.glob(aside))) == 3, 60, "former data are not kept aside")
+
+
+def test_the_leader_confirms_or_undoes_a_drain_for_which_nobody_waits(hosts: LocalCluster) -> None:
+    muster = functools.partial(run_muster, hosts)
+    muster("postgres create db")
+    first, second, third = hosts.nodes
+
+    def drain_is(*states: str) -> bool | None:
+        return second.query(lambda c: tuple(x.state for x in c.programs.list().drains) == states)
+
+    def is_whole() -> bool | None:
+        return second.query(lambda c: not c.call("postgres.list", name="db").databases[0].problems)
+
+    wait_for(is_whole, 60, "a standby is missing")
+    with second.client() as client:
+        assert client.programs.drain(first.name).is_checked
+        wait_for(drain_is, 60, "the drain is not confirmed")
+        muster("postgres psql db -- -c", "CREATE TABLE without_the_first ()")
+        client.programs.undrain(first.name)
+        wait_for(is_whole, 90, "the server does not return")
+        if hosts.wait_for_leader() is third:  # an election would reveal its death in time
+            muster("raft transfer", second.name)
+        third.kill_host()
+        assert client.programs.drain(first.name).is_checked
+    wait_for(lambda: drain_is("undone"), 60, "the drain stays")
+    reason = f"db cannot commit without {first.name}, so the drain is undone"
+    wait_for(lambda: reason in muster("events"), 60, "there is no event")
+    wait_for(lambda: reason in str(ask(second, "status")), 60, "the status lacks it")
+    wait_for(
+        lambda: second.query(lambda c: c.call("postgres.list", name="db").databases[0].is_writable),
+        120,
+        "commits do not resume",
+    )
+    muster("postgres psql db -- -c", "CREATE TABLE without_the_third ()")
 
 
 def test_after_a_crash_of_patroni_only_the_successor_confirms_commits(hosts: LocalCluster) -> None:

@@ -78,7 +78,7 @@ def test_placement_move_and_explain_know_a_taken_port(site):
     site.put("udp", "8080/udp", "--prefer h0,h1")
     assert site.places() == {"one": "h0", "two": "h1", "udp": "h0"}
     assert "one has port 8080/tcp there" in site.do("explain two")
-    assert "one has port 8080/tcp there" in site.do("move two --to h0", 1)
+    assert "one has port 8080/tcp there" in site.do("move two --to h0", 8)
 
 
 def test_programs_of_one_decision_get_different_hosts_and_the_surplus_waits(site):

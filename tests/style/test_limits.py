@@ -19,7 +19,7 @@ from muster_protocol.base import features
 from muster_protocol.membership.config import MembershipConfig
 from muster_protocol.programs import artifacts, failover
 from muster_protocol.programs.records import DIRECTORIES_MAX, DataRules, Health, frozen_fraction_max
-from muster_protocol.scheduler import returning_hosts
+from muster_protocol.scheduler import drains, returning_hosts
 from muster_protocol.store import leases, reserve
 
 PAGE = (Path(__file__).parents[2] / "docs/reference/limits.md").read_text(encoding="utf-8")
@@ -303,7 +303,7 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
         "`muster drain` waits for the first snapshot of a volume": [
             daemon("scheduler.commands.hosts:FIRST_SNAPSHOT_TIMEOUT_S")],
         "`muster drain` waits for a database to commit without the host": [
-            daemon("scheduler.commands.progress:REPLY_TIMEOUT_S")],
+            drains.COMMITS_TIMEOUT_S],
         "`muster drain` waits for a copy of a blob": [
             daemon("scheduler.commands.drained_blobs:BLOB_TIMEOUT_S")],
         "`muster postgres` waits for the checks of the hosts": [

@@ -16,13 +16,9 @@ import trio
 
 from muster.backups.commands import restore_programs
 from muster.backups.commands.open_rollouts import predates_trial
-from muster.client.blocking import Client
-from muster.client.errors import Failed, Unsupported
-from muster.control.cli.context import Context
 from muster.scheduler.handlers.volume_status import allocation_of
 from muster.store.commands.contents import outline_of
 from muster_protocol.control.backups import VolumeHostRow
-from muster_protocol.errors import Refused
 from muster_protocol.programs.exchange import HealthChecked
 from muster_protocol.scheduler.export_source import sources
 from muster_protocol.scheduler.overview import is_gated
@@ -30,11 +26,10 @@ from muster_protocol.store.registry import Registry
 from muster_simulator.machines.programs import ProgramCluster
 from muster_simulator.machines.rollouts_swarm import WORKING, RolloutsCluster
 from muster_simulator.machines.volumes import SimVolume, VolumeHosts
-from testkit.commandline import muster
+from testkit.interruptions import Operator
 from testkit.program_cluster import ObedientCluster, ProgramsDaemon
 
 HOSTS = ("h0", "h1", "h2")
-COMMAND_TIMEOUT_S = 400.0
 
 
 class Release(msgspec.Struct, frozen=True):
@@ -81,47 +76,23 @@ class LedgerHosts(RolloutsCluster):
         super()._deliver(host, machine, event)
 
 
-class Deployments:
+class Deployments(Operator):
     """A cluster with its command line. `options`: those of each `muster run`."""
 
     def __init__(self, monkeypatch, *options, seed=1):
         self.hosts = LedgerHosts(seed)
-        self.daemon = ProgramsDaemon(self.hosts)
+        super().__init__(ProgramsDaemon(self.hosts), monkeypatch)
         self.run = self.daemon.run
         self.options = options
         self._patch = monkeypatch.setattr
-        self._deadline = 0.0
-        clock = SimpleNamespace(sleep=self._sleep, monotonic=lambda: self.hosts.heap.now)
-        self._patch("muster.scheduler.commands.waiting.time", clock)
-        self.client = Client("/nonexistent/muster.sock")
-        self._patch(self.client, "call", self.ask)
         self._patch(self.client, "stream", lambda *_, **__: [])
-        self._patch(Context, "client", self.client)
-
-    def _sleep(self, seconds):
-        assert self.hosts.heap.now < self._deadline, "the command hangs"
-        self.run(3 * seconds)  # fewer polls make the tests quicker
 
     def ask(self, method, timeout_s=None, **params):
-        """Answer a request of a command."""
-        if method == "whoami":
-            raise Unsupported("there are no roles here")
-        if method == "status":  # it only opens the connection, and this client has none
-            return None
-        if method == "info":
-            return SimpleNamespace(member=SimpleNamespace(name=params["node"]))
         if method == "members":
             return SimpleNamespace(members=[SimpleNamespace(name=n, state="alive") for n in HOSTS])
         if method == "volumes.hosts":
             return SimpleNamespace(hosts=[VolumeHostRow(node=n, free_bytes=10**12) for n in HOSTS])
-        try:
-            return trio.run(functools.partial(self.daemon.ask, method, **params))
-        except Refused as error:
-            raise Failed(str(error)) from error
-
-    def muster(self, *argv):
-        self._deadline = self.hosts.heap.now + COMMAND_TIMEOUT_S
-        return muster(*argv, environ={"MUSTER_SOCKET": "/nonexistent/muster.sock"})
+        return super().ask(method, **params)
 
     def deploy(self, release, *options):
         options += ("--label", release.label) if release.label else ()

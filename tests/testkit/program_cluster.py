@@ -27,6 +27,7 @@ from muster.backups.handlers.backups import BackupHandlers
 from muster.blobs.handlers.durable import DurableHandlers
 from muster.context import ClusterIdentity
 from muster.control.requests import Caller, failure_of, handler_of
+from muster.postgres.handlers.databases import DatabaseHandlers
 from muster.scheduler.handlers.declarations import DeclarationHandlers
 from muster.scheduler.handlers.failover import FailoverHandlers
 from muster.scheduler.handlers.programs import ProgramHandlers
@@ -219,6 +220,7 @@ class ProgramsDaemon:
             FailoverHandlers(self.node, audit),
             BackupHandlers(self.node, audit),
             DataHandlers(self.node, audit),
+            DatabaseHandlers(self.node, audit),
             DurableHandlers(self.node, audit),
             AgentHandlers(self.node, audit),
             StateHandlers(self.node, audit),

@@ -746,6 +746,21 @@ class HostRow(Result, frozen=True, kw_only=True):
     architecture: str = ""
 
 
+class DrainRow(Result, frozen=True, kw_only=True):
+    """The drain of a host with database servers. `state`: checking, until these `databases` commit
+    without the host; undone, if they could not. A confirmed drain has no row."""
+
+    node: str
+    state: str
+    databases: list[str]
+
+
+class DrainResult(DoneResult, frozen=True, kw_only=True):
+    """A drain has begun. `is_checked`: the leader confirms or undoes it (`DrainRow`)."""
+
+    is_checked: bool = False
+
+
 class ProgramsResult(Result, frozen=True, kw_only=True):
     """`is_held`: the programs come from a backup or a recovered cluster, and none starts before
     `programs.resume`. `is_store_full`: agents may be unable to start, or to save their states.
@@ -759,6 +774,7 @@ class ProgramsResult(Result, frozen=True, kw_only=True):
     is_store_full: bool = False
     former_hosts: list[str] = []
     starting_hosts: list[str] = []
+    drains: list[DrainRow] = []
 
 
 class ChoiceRow(Result, frozen=True, kw_only=True):
@@ -957,7 +973,7 @@ PROGRAM_METHODS: Final[Mapping[str, Method]] = {
     "programs.output": Method("read", DEPLOY_NAME, OutputParams, OutputResult),
     "programs.hold": Method("command", DEPLOY_ALL, HoldParams, DoneResult),
     "programs.resume": Method("command", ADMIN, NoParams, DoneResult),
-    "hosts.drain": Method("command", ADMIN, DrainParams, DoneResult),
+    "hosts.drain": Method("command", ADMIN, DrainParams, DrainResult),
     "hosts.undrain": Method("command", ADMIN, UndrainParams, DoneResult),
     "hosts.fences": Method(
         "read",

@@ -110,7 +110,11 @@ def _programs(result: p.ProgramsResult, rights: Rights) -> p.ProgramsResult:
         for host in result.hosts
     ]
     rows = [_program_row(row, rights) for row in _covered(result.programs, rights)]
-    return replace(result, programs=rows, hosts=hosts)
+    drains = [
+        replace(each, databases=[name for name in each.databases if rights.covers("view", name)])
+        for each in result.drains
+    ]
+    return replace(result, programs=rows, hosts=hosts, drains=drains)
 
 
 def _explained(result: p.ExplainResult, rights: Rights) -> p.ExplainResult:

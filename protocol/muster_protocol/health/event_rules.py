@@ -323,6 +323,8 @@ SIGNALS: Final = _by_source(
          "{programs} may start elsewhere", "node", _FENCED),
     Rule("cluster.host.unfenced", "host.unfenced",
          "{node} is unresponsive, and could not be fenced", "error", "{why}", "node", _FENCED),
+    Rule("cluster.host.undrained", "host.undrained", "{why}", "warning", subject="node",
+         data=("node", "programs")),
     Rule("cluster.vote.ended", "vote.accepted", "the hosts accept: {question}", "info", "{reason}",
          data=("question",), where={"accepted": True}),
     Rule("cluster.vote.ended", "vote.rejected", "the hosts do not accept: {question}", "info",

@@ -15,6 +15,7 @@ also one that does not know them.
     pauses/failover      `Pause`: an operator has paused failover
     probe                empty: the leader writes it to see whether commits work
     drains/NODE          `Drain`: an operator wants this host to be empty
+    undone-drains/NODE   the same, after the leader has undone it (`scheduler.drains`)
     moves/NAME/SLOT      the name of the node to which an operator moves an instance
     history/NAME/N       `Declaration`: one of its last declarations (`history`)
     rollouts/NAME        `Rollout`: its last good version and its trial, written by the leader alone
@@ -81,6 +82,7 @@ ROLLOUTS: Final = "\0rollouts/"
 
 SESSIONS: Final = "\0sessions/"
 DRAINS: Final = "\0drains/"
+UNDONE_DRAINS: Final = "\0undone-drains/"
 MOVES: Final = "\0moves/"
 SECRETS: Final = "\0secrets/"
 CODE: Final = "\0code/"
@@ -888,6 +890,10 @@ class Drain(Record, frozen=True, kw_only=True):
     until: float = 0.0
     """For a sick host that the cluster has drained by itself: after this wall time, it deletes this
     record as soon as the host is well. 0: an operator has drained the host."""
+    databases: tuple[str, ...] = ()
+    """Until the leader has confirmed it: those that have to commit without the host by `deadline`.
+    Once it is undone: those that could not."""
+    deadline: Wall = 0.0
 
 
 class Fence(Record, frozen=True, kw_only=True):
@@ -917,6 +923,7 @@ DECODERS: Final[Mapping[str, Decoder[Any]]] = {
     FORMER_HOSTS: Decoder(str),
     PAUSES: Decoder(Pause),
     DRAINS: Decoder(Drain),
+    UNDONE_DRAINS: Decoder(Drain),
     MOVES: Decoder(str),
     UNDO: Decoder(Program),
     DATA: Decoder(NewestReplica),

@@ -26,6 +26,7 @@ from muster_protocol.scheduler.capacity import Shortage
 from muster_protocol.scheduler.changes import ClusterSignal, PlannedChange
 from muster_protocol.scheduler.checks import Checks
 from muster_protocol.scheduler.decision import Decision
+from muster_protocol.scheduler.drains import drain_changes
 from muster_protocol.scheduler.evictions import NO_FULL_DISKS, Disks, Evictions
 from muster_protocol.scheduler.former_cluster import FormerCluster
 from muster_protocol.scheduler.images import Images
@@ -232,6 +233,7 @@ class Director:
         plan.make()
         changes += self._evictions.decide(stored, decision, disks)
         changes += self._trials.decide(decision) + stale_rollouts(stored)
+        changes += drain_changes(stored, names, self._unheard_s, wall=wall)
         duplicated = self._new_duplicates(decision)
         changes += self._tracker.cancel_overdue(pending, hosts, decision.notes, now=now)
         self._tracker.timeouts = self.worker_sessions.timeouts
@@ -251,6 +253,10 @@ class Director:
         return [
             replace(each, signals=deduplicated(each.signals, classes, now=now)) for each in changes
         ]
+
+    def _unheard_s(self, session: str) -> float:
+        worker = self.worker_sessions.workers.get(session)
+        return math.inf if worker is None else self._decided - worker.heard_at
 
     def _is_failing_over(self, stored: StoredPrograms) -> bool:
         """Whether a session has timed out, and all others have reported. A new leader then has no

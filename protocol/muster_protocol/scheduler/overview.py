@@ -234,6 +234,14 @@ class RolloutView(msgspec.Struct, frozen=True, array_like=True):
     failure: Failure | None = None
 
 
+class DrainView(msgspec.Struct, frozen=True, array_like=True):
+    """A drain that the leader has not confirmed yet, or has undone. `databases`: as in `Drain`."""
+
+    node: NodeId
+    databases: tuple[str, ...]
+    is_undone: bool
+
+
 class ImageProblem(msgspec.Struct, frozen=True, array_like=True):
     """Why another host would not run the same image, and what the operator can do."""
 
@@ -296,6 +304,7 @@ class Overview(msgspec.Struct, frozen=True, array_like=True, tag=5):
     """By node without a lease: the `admission` of a copied worker that waits for a volume."""
     starting: tuple[str, ...] = ()
     """The names of the hosts whose worker is expected soon (`starting_hosts`)."""
+    drains: tuple[DrainView, ...] = ()
 
 
 OVERVIEWS: Final[Decoder[Overview]] = Decoder(Overview)

@@ -29,6 +29,7 @@ from muster_protocol.scheduler.names import named_programs
 from muster_protocol.scheduler.outcome import Outcome
 from muster_protocol.scheduler.overview import (
     ChoiceView,
+    DrainView,
     HostView,
     InstanceView,
     LeaseView,
@@ -154,6 +155,11 @@ class Overviews(msgspec.Struct):
                 if all(entry.record.node != node for entry in stored.sessions.values())
             },
             starting=self.starting.find(stored, now=now),
+            drains=tuple(
+                DrainView(NodeId(node), entry.record.databases, is_undone=node not in stored.drains)
+                for node, entry in {**stored.undone_drains, **stored.drains}.items()
+                if entry.record.databases
+            ),
         )
 
     def _lease(self, session: str, stored: StoredPrograms, now: float) -> LeaseView:

@@ -42,6 +42,7 @@ from muster_protocol.programs.records import (
     ROLLOUTS,
     SESSIONS,
     UNDO,
+    UNDONE_DRAINS,
     UPDATES,
     Allocation,
     Drain,
@@ -83,6 +84,7 @@ class StoredPrograms(msgspec.Struct, frozen=True):
     allocations: Mapping[InstanceKey, StoredRecord[Allocation]] = {}
     sessions: Mapping[str, StoredRecord[WorkerSession]] = {}
     drains: Mapping[str, StoredRecord[Drain]] = {}
+    undone_drains: Mapping[str, StoredRecord[Drain]] = {}
     moves: Mapping[InstanceKey, StoredRecord[str]] = {}
     """The name of the node to which an operator moves an instance."""
     earlier: Mapping[str, StoredRecord[Program]] = {}
@@ -184,6 +186,7 @@ class StoredReader:
             updates=listings[UPDATES].entries,
             sessions=listings[SESSIONS].entries,
             drains=listings[DRAINS].entries,
+            undone_drains=listings[UNDONE_DRAINS].entries,
             moves=listings[MOVES].entries,
             earlier=listings[UNDO].entries,
             data=listings[DATA].entries,

@@ -30,6 +30,7 @@ from muster_protocol.health.problems import Problem
 from muster_protocol.programs.records import DECODERS, DRAINS
 from muster_protocol.scheduler.databases import database_problems
 from muster_protocol.scheduler.downtime import Downtime, programs_with_errors
+from muster_protocol.scheduler.drains import why_undone
 from muster_protocol.scheduler.lease_status import lease_problems, without_stale_reports
 from muster_protocol.scheduler.missed_targets import missed_targets
 from muster_protocol.scheduler.overview import (
@@ -159,6 +160,7 @@ class SlowProblems:
             *self._capacity.read(overview),
             *self._of_leases(overview),
             *self._drained(overview),
+            *self._undone_drains(overview),
             *self._node.blob_problems,
         )
         return self._downtime.escalated(problems, overview, now=clock.now(), wall=wall)
@@ -182,6 +184,15 @@ class SlowProblems:
         if health is None or self._node.clock.now() - self._led_at <= HANDOVER_S:
             return {each.key: each for each in self._programs}
         return {each.key: each for each in health.published.values()}
+
+    def _undone_drains(self, overview: Overview) -> Iterator[Problem]:
+        for drain in (each for each in overview.drains if each.is_undone):
+            name = self._node.names().get(drain.node, drain.node[:8])
+            text = why_undone(name, drain.databases)
+            fix = f"see muster postgres status; muster undrain {name} clears this"
+            yield make_problem(
+                self._node, "undrained", text, fix, host=name, severity=Severity.INFO
+            )
 
     def _drained(self, overview: Overview) -> Iterator[Problem]:
         """The hosts that get no programs: who wants that, and how it ends."""

@@ -1,60 +1,68 @@
 """A step of `muster drain`: waits until the databases commit without the drained host.
 
-The leader allows a drain by the servers' last reports. Another server may have failed since then,
-so a drain that leaves a database without commits is undone.
+The leader confirms or undoes the drain (`scheduler.drains`). In a cluster that lacks
+`features.CHECKED_DRAINS`, the command applies the same rule in its place.
 """
 
 from __future__ import annotations
 
-import time
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from muster.scheduler.commands import waiting
-from muster.scheduler.commands.progress import REPLY_TIMEOUT_S
 from muster_protocol.programs.postgres.declaration import is_database
+from muster_protocol.scheduler.drains import COMMITS_TIMEOUT_S, Servers, needing, why_undone
 
 if TYPE_CHECKING:
     from muster.control.cli.context import Context
-    from muster_protocol.control.postgres import DatabaseRow
     from muster_protocol.control.programs import ProgramsResult
-
-POLL_INTERVAL_S: Final = 0.5
 
 
 def committing_on(context: Context, host: str, listed: ProgramsResult) -> list[str]:
     """The databases that accept commits, and have a server on this host."""
     if not any(is_database(row.program) for row in listed.programs):
         return []
-    return [row.name for row in _databases(context) if row.is_writable and host in _running(row)]
+    return [name for name, x in _databases(context).items() if x.is_writable and host in x.hosts]
 
 
-def until_committing(context: Context, host: str, names: list[str]) -> None:
-    """Errors: NotDone, after an undrain, if one of these databases needs the host after all."""
-    if not names:
-        return
-    context.terminal.note(f"{', '.join(names)}: waiting for commits without {host}")
-    deadline = waiting.now() + REPLY_TIMEOUT_S
+def until_committing(context: Context, host: str, names: list[str], *, is_checked: bool) -> None:
+    """`is_checked`: as in `DrainResult`. Errors: NotDone if the drain is undone."""
+    if names:
+        context.terminal.note(f"{', '.join(names)}: waiting for commits without {host}")
+    if is_checked:
+        stuck = _await_leader(context, host)
+    else:
+        stuck = _check_without_leader(context, host, names) if names else []
+    if stuck:
+        hint = f"keep {host} running, and see muster postgres status"
+        raise waiting.NotDone(why_undone(host, stuck), hint)
+
+
+def _await_leader(context: Context, host: str) -> list[str]:
+    """Returns the databases for which it has undone the drain."""
+    while True:
+        listed = waiting.call_with_retry(context, context.client.programs.list)
+        drain = next((each for each in listed.drains if each.node == host), None)
+        if drain is None or drain.state == "undone":
+            return drain.databases if drain else []
+        waiting.sleep(listed)
+
+
+def _check_without_leader(context: Context, host: str, names: list[str]) -> list[str]:
+    deadline = waiting.now() + COMMITS_TIMEOUT_S
     while True:
         listed = waiting.call_with_retry(context, lambda _: _databases(context))
-        rows = [row for row in listed if row.name in names and not row.is_stopped]
-        is_late = waiting.now() > deadline
-        for row in rows:
-            if not row.is_writable and (is_late or len(_running(row) - {host}) < 2):
-                waiting.call_with_retry(context, context.client.programs.undrain, host)
-                raise waiting.NotDone(
-                    f"the database {row.name} cannot commit without {host}, so the drain is undone",
-                    f"keep {host} running, and see muster postgres status",
-                )
-        # The next step of the drain reports a server that does not leave.
-        if is_late or all(row.is_writable and host not in _running(row) for row in rows):
-            return
-        time.sleep(POLL_INTERVAL_S)  # the list of databases has no watch
+        databases = {name: listed[name] for name in names if name in listed}
+        stuck = needing(host, databases, is_late=waiting.now() > deadline)
+        if stuck:
+            waiting.call_with_retry(context, context.client.programs.undrain, host)
+        if stuck is not None:
+            return stuck
+        waiting.sleep(None)
 
 
-def _databases(context: Context) -> list[DatabaseRow]:
-    rows: list[DatabaseRow] = context.client.call("postgres.list", name="").databases
-    return rows
-
-
-def _running(row: DatabaseRow) -> set[str]:
-    return {each.node for each in row.servers if each.instance}
+def _databases(context: Context) -> dict[str, Servers]:
+    return {
+        row.name: Servers([each.node for each in row.servers if each.instance], row.is_writable)
+        for row in context.client.call("postgres.list", name="").databases
+        if not row.is_stopped
+    }

@@ -280,11 +280,12 @@ def _undrain_arguments(parser: Parser) -> None:
 
 class _Drain(NamedTuple):
     """The programs as they were before a drain. `bound`: those whose data only its host has.
-    `databases`: those that have to commit without the host."""
+    `databases`: those that have to commit without the host. `is_checked`: as in `DrainResult`."""
 
     listed: ProgramsResult
     bound: list[str]
     databases: list[str]
+    is_checked: bool
 
 
 def _without_replica(context: Context, host: str) -> tuple[ProgramsResult, list[str]]:
@@ -343,8 +344,10 @@ def _begin_drain(
                     return None
                 has_asked = True
     databases = [] if args.no_vote else committing_on(context, host, listed)
-    context.client.programs.drain(args.node, until_boot=args.until_boot, vote=not args.no_vote)
-    return _Drain(listed, bound, databases)
+    result = context.client.programs.drain(
+        args.node, until_boot=args.until_boot, vote=not args.no_vote
+    )
+    return _Drain(listed, bound, databases, result.is_checked)
 
 
 def _drain(args: argparse.Namespace, context: Context) -> int:
@@ -357,8 +360,8 @@ def _drain(args: argparse.Namespace, context: Context) -> int:
     begun = until_accepted(context, partial(_begin_drain, args, context, host, set()))
     if begun is None:
         return Exit.FAILED
-    listed, bound, databases = begun
-    until_committing(context, host, databases)
+    listed, bound, databases, is_checked = begun
+    until_committing(context, host, databases, is_checked=is_checked)
     for name in bound:
         context.client.programs.stop(name)
     if bound:

@@ -11,6 +11,7 @@ from msgspec.structs import asdict, replace
 from muster_protocol.base.wire.membership import PRESENT, MemberState
 from muster_protocol.control.programs import (
     ChoiceRow,
+    DrainRow,
     EndedRow,
     ExplainResult,
     FailoverRow,
@@ -131,6 +132,14 @@ class ProgramRows:
             is_store_full=self._overview.is_store_full,
             former_hosts=sorted(map(self._name, self._overview.former_hosts)),
             starting_hosts=list(self._overview.starting),
+            drains=[
+                DrainRow(
+                    node=self._name(each.node),
+                    state="undone" if each.is_undone else "checking",
+                    databases=list(each.databases),
+                )
+                for each in self._overview.drains
+            ],
             programs=[self.program(name, key) for name in names if only in ("", name)],
             hosts=[
                 self._host_row(host)

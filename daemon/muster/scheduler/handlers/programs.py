@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from muster.agents.handlers import stored_tasks
 from muster.control.requests import Caller
 from muster.scheduler.handlers.call_logs import call_logs
-from muster.scheduler.handlers.database_hosts import objection_of_databases
+from muster.scheduler.handlers.database_hosts import databases_to_check, objection_of_databases
 from muster.scheduler.handlers.images import restart_with_moved_tags
 from muster.scheduler.handlers.leader import OVERVIEW_TIMEOUT_S, LeaderHandlers
 from muster.scheduler.handlers.member_jobs import change_job, read_job
@@ -71,6 +71,7 @@ from muster_protocol.programs.records import (
     ROLLOUTS,
     STATES,
     UNDO,
+    UNDONE_DRAINS,
     WITHDRAWN,
     Allocation,
     DataRules,
@@ -479,29 +480,37 @@ class ProgramHandlers(LeaderHandlers):
 
     # --- hosts --------------------------------------------------------------------------------
 
-    async def hosts_drain(self, params: p.DrainParams, caller: Caller) -> DoneResult:
+    async def hosts_drain(self, params: p.DrainParams, caller: Caller) -> p.DrainResult:
         node = resolve_member(self._node.members(), params.node)
         name = self._node.names()[node]
         drain = Drain()
         if params.until_boot:
             drain = Drain(boot=_boot_of(await self._overview(), node, name))
         if params.vote:
-            await self._check_drain(name)
+            drain = replace(drain, databases=await self._check_drain(node, name))
         self._audit.command(caller, "drain", {"node": node, "until_boot": params.until_boot})
         await StoredRecords(self._node).write(DRAINS + node, record_bytes(drain))
-        return DoneResult(message=f"the programs leave {params.node}")
+        message = f"the programs leave {params.node}"
+        return p.DrainResult(message=message, is_checked=bool(drain.databases))
 
-    async def _check_drain(self, host: str) -> None:
-        """Errors: Refused if a database needs this host, or another host objects."""
+    async def _check_drain(self, node: NodeId, host: str) -> tuple[str, ...]:
+        """Returns the databases that the leader has to check. Errors: Refused if a database needs
+        this host, or another host objects."""
         reason, is_temporary = await objection_of_databases(self._node, host)
+        may_check = not reason and features.CHECKED_DRAINS.in_cluster(self._node.cluster_version())
+        databases = await databases_to_check(self._node, node) if may_check else ()
         if reason := reason or await self._node.voting.objection("drain", host):
             message = f"{reason} (--no-vote drains {host} all the same)"
             raise Refused("conflict", message, {TEMPORARY: True} if is_temporary else None)
+        return databases
 
     async def hosts_undrain(self, params: p.UndrainParams, caller: Caller) -> DoneResult:
         node = resolve_member(self._node.members(), params.node)
         self._audit.command(caller, "undrain", {"node": node})
-        if not await StoredRecords(self._node).write(DRAINS + node, None):
+        records = StoredRecords(self._node)
+        if features.CHECKED_DRAINS.in_cluster(self._node.cluster_version()):
+            await records.write(UNDONE_DRAINS + node, None)
+        if not await records.write(DRAINS + node, None):
             return DoneResult(message=f"{params.node} was not drained")
         return DoneResult(message=f"{params.node} takes programs again")
 

@@ -11,6 +11,7 @@ from muster_protocol.control.programs import (
     AgentsResult,
     BalanceResult,
     DataResult,
+    DrainResult,
     EntriesResult,
     ExplainResult,
     MoveResult,
@@ -243,11 +244,14 @@ class Programs:
         no host of the old cluster still runs them."""
         return self._client.call("programs.resume")
 
-    def drain(self, node: str, *, until_boot: bool = False, vote: bool = True) -> DoneResult:
+    def drain(self, node: str, *, until_boot: bool = False, vote: bool = True) -> DrainResult:
         """Move all programs away from the host `node`, and place none there until `undrain`.
 
         With `until_boot`, the drain ends when the host has rebooted. `vote=False` skips the vote in
-        which other hosts can veto it.
+        which other hosts can veto it, and does not count database servers.
+
+        This returns once the drain is stored. If the result `is_checked`, the leader undoes the
+        drain unless the databases commit without the host. `list().drains` shows the outcome.
 
         Errors: Conflict if a host rejects it.
         """

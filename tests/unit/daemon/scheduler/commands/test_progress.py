@@ -344,10 +344,9 @@ WHOLE = database("123", commits=True)
         ([database("23")], (), 0),  # this host was of no use to it before, either
     ],
 )
-def test_a_drain_waits_until_a_database_commits_again(
-    at, daemon, clock, monkeypatch, states, options, code
+def test_a_drain_checks_the_commits_itself_if_the_leader_does_not(
+    at, daemon, states, options, code
 ):
-    monkeypatch.setattr("muster.scheduler.commands.drained_databases.time", clock)
     server = {"task": Task(command=POSTGRES_COMMAND), "everywhere": True}
     daemon.answers("programs.list", web(on("n2"), **server), web(on("n1"), **server))
     daemon.answers("postgres.list", *states)
