@@ -5,6 +5,8 @@ import contextlib
 import http.client
 import shutil
 import socket
+import subprocess
+import sys
 
 import pytest
 
@@ -96,6 +98,40 @@ def test_an_ingress_converts_with_its_certificates_and_back(make_cluster, tmp_pa
         assert "ingress-front" not in sites.muster("ps")
         refusal = sites.muster("rollback", "ingress", "--to", 3, "--yes", code=2)
         assert "adds --everywhere" in refusal
+
+
+def test_the_leader_ends_a_conversion_whose_command_is_killed(make_cluster):
+    sites = Sites(make_cluster(2))
+    options = "--internal", "*", "--replace"
+    sites.enable(*options)
+    sites.trust_ingress()
+    sites.run("shop", 18000)
+    serial = sites.serial("shop.test")
+
+    def convert(*more):
+        """Returns the state in which the conversion ends, and the programs of the ingress."""
+        argv = sys.executable, "-m", "muster.control.cli.main", "--socket"
+        argv += sites.cluster.nodes[0].socket, *sites.enabling(*options, *more)
+        with subprocess.Popen(map(str, argv), stderr=subprocess.PIPE, text=True) as command:
+            assert any("converts the ingress" in line for line in command.stderr)
+            command.kill()
+
+        def ended(client):
+            rows = [row for row in client.programs.list().programs if row.name != "shop"]
+            state = rows[0].conversion and rows[0].conversion.state
+            return state in (None, "undone") and (state, [row.name for row in rows])
+
+        return sites.ask(ended)
+
+    with socket.create_server((sites.cluster.host(1), HTTP_PORT)):
+        assert convert(*EVERYWHERE) == ("undone", ["ingress"])
+    assert sites.serial("shop.test") == serial
+    assert "ingress-front has failed on n1" in sites.muster("events", "--type", "rollout.reverted")
+    assert convert(*EVERYWHERE) == (None, ["ingress", "ingress-front"])
+    assert at_each(sites, lambda: sites.serial("shop.test")) == [serial] * 2
+    assert convert("--listen", sites.cluster.host(80)) == (None, ["ingress"])
+    sites.address = sites.cluster.host(80)
+    assert sites.request("shop.test")["site"] == "shop"
 
 
 def test_a_front_without_a_daemon_leaves_and_the_last_ones_serve_without_a_leader(make_cluster):

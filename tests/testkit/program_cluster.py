@@ -27,6 +27,7 @@ from muster.backups.handlers.backups import BackupHandlers
 from muster.blobs.handlers.durable import DurableHandlers
 from muster.context import ClusterIdentity
 from muster.control.requests import Caller, failure_of, handler_of
+from muster.ingress.handlers.conversions import ConversionHandlers
 from muster.postgres.handlers.databases import DatabaseHandlers
 from muster.scheduler.handlers.declarations import DeclarationHandlers
 from muster.scheduler.handlers.failover import FailoverHandlers
@@ -220,6 +221,7 @@ class ProgramsDaemon:
             FailoverHandlers(self.node, audit),
             BackupHandlers(self.node, audit),
             DataHandlers(self.node, audit),
+            ConversionHandlers(self.node, audit),
             DatabaseHandlers(self.node, audit),
             DurableHandlers(self.node, audit),
             AgentHandlers(self.node, audit),

@@ -52,10 +52,14 @@ class Sites:
         return wait_for(lambda: self.cluster.running()[0].query(read), TIMEOUT_S, "no answer")
 
     def enable(self, *options, code=0):
+        return self.muster(*self.enabling(*options), code=code)
+
+    def enabling(self, *options):
+        """The arguments of `enable`."""
         ports = "--http-port", HTTP_PORT, "--https-port", HTTPS_PORT
         listen = () if "--listen" in options else ("--listen", self.address)
         where = *listen, "--user", getpass.getuser()
-        return self.muster("ingress", "enable", *ports, *where, *options, code=code)
+        return "ingress", "enable", *ports, *where, *options
 
     def trust_ingress(self):
         self.ask(lambda client: client.admin.routes().root)

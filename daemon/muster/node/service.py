@@ -44,6 +44,7 @@ from muster.health.handlers.health import HealthHandlers
 from muster.health.handlers.logs import LogHandlers
 from muster.health.handlers.metrics import pages
 from muster.health.page.live_page import LivePage
+from muster.ingress.handlers.conversions import ConversionHandlers
 from muster.ingress.handlers.routes import RouteHandlers
 from muster.membership.handlers.discovery import DiscoveryHandlers
 from muster.membership.handlers.topology import TopologyHandlers
@@ -207,6 +208,7 @@ def answering_objects(
         DiscoveryHandlers(node.ports, audit),
         DoctorHandlers(node.ports),
         DurableHandlers(node.ports, audit),
+        ConversionHandlers(node.ports, audit),
         ExecHandlers(node.ports, audit, nursery),
         FailoverHandlers(node.ports, audit),
         HealthHandlers(node.ports, audit),

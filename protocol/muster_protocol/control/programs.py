@@ -651,6 +651,18 @@ class RolloutRow(Result, frozen=True, kw_only=True):
     member: str = ""
 
 
+class ConversionRow(Result, frozen=True, kw_only=True):
+    """The ingress gets or loses `--everywhere`. `state`: converting; undoing after a failure; or
+    undone, until somebody changes the ingress. Of a failure: `why`, and the `program` that has
+    failed, with `instance` and `epoch` if it ran."""
+
+    state: str
+    why: str = ""
+    program: str = ""
+    instance: str = ""
+    epoch: int = 0
+
+
 class TargetRow(Result, frozen=True, kw_only=True):
     """A target of an agent, and the `calls` of all its instances in the last ten minutes. `misses`:
     those that were too slow, or have failed. `summary`: the same as a text."""
@@ -679,6 +691,8 @@ class ProgramRow(Result, frozen=True, kw_only=True):
     targets: list[TargetRow] = []
     jobs: list[ProgramRow] = []
     """The members of a group that have a schedule, each as a job with the name GROUP/MEMBER."""
+    conversion: ConversionRow | None = None
+    """Only of the ingress. None once it has succeeded."""
 
 
 class GpuRow(Result, frozen=True, kw_only=True):

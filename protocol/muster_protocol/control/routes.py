@@ -5,7 +5,17 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
-from muster_protocol.control.bases import USE, VIEW, DoneResult, Method, NoParams, Params, Result
+from muster_protocol.control.bases import (
+    DEPLOY_ALL,
+    USE,
+    VIEW,
+    DoneResult,
+    Method,
+    NoParams,
+    Params,
+    Result,
+)
+from muster_protocol.control.programs import PutParams
 from muster_protocol.programs.fronts import Certificate, FileName, Index
 from muster_protocol.programs.ingress import IngressReport
 from muster_protocol.programs.listings import Receipt, Stamp
@@ -113,6 +123,19 @@ class PublishParams(Params, frozen=True, kw_only=True):
     index: Index | None = None
 
 
+class ConvertParams(Params, frozen=True, kw_only=True):
+    """Add `--everywhere` to the ingress, or drop it. `declarations`: all its programs then."""
+
+    declarations: list[PutParams]
+
+
+class ConvertResult(Result, frozen=True, kw_only=True):
+    """The leader has yet to put the declarations with these `numbers` in force."""
+
+    schema: str = "muster.conversion/1"
+    numbers: dict[str, int]
+
+
 ROUTE_METHODS: Final[Mapping[str, Method]] = {
     "routes.list": Method(
         "read",
@@ -122,6 +145,7 @@ ROUTE_METHODS: Final[Mapping[str, Method]] = {
         "List the routes, with their backends and the expiry of their certificates.",
         typed="routes",
     ),
+    "ingress.convert": Method("command", DEPLOY_ALL, ConvertParams, ConvertResult),
     # The daemon answers these only for the token of the ingress.
     "ingress.backends": Method("read", USE, BackendsParams, BackendsResult),
     "ingress.report": Method("idempotent", USE, ReportParams, DoneResult),

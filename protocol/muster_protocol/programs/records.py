@@ -39,6 +39,7 @@ also one that does not know them.
     listed/NAME          its ports that an ingress may still use; see `listings.LISTED`
     ingress              `IngressReport`: the certificates, written for the ingress
     ingress/NODE         the same for one of its `fronts`: the backends that it cannot reach
+    conversions/ingress  `Conversion`: the leader adds or drops `--everywhere` (`conversions`)
     cluster              the id of the cluster in which these programs run
     resume               the id of another one in which an operator lets them run
 

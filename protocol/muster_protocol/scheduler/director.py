@@ -25,6 +25,7 @@ from muster_protocol.programs.records import MOVES, PAUSE, SESSIONS, WorkerSessi
 from muster_protocol.scheduler.capacity import Shortage
 from muster_protocol.scheduler.changes import ClusterSignal, PlannedChange
 from muster_protocol.scheduler.checks import Checks
+from muster_protocol.scheduler.conversions import Conversions
 from muster_protocol.scheduler.decision import Decision
 from muster_protocol.scheduler.drains import drain_changes
 from muster_protocol.scheduler.evictions import NO_FULL_DISKS, Disks, Evictions
@@ -86,6 +87,7 @@ class Director:
         self.worker_sessions = WorkerSessions(now=now)
         self._trials = trials or Trials()
         self._images = images or Images()
+        self._conversions = Conversions()
         self._withdrawals = Withdrawals()
         self._survey = Survey(self.worker_sessions, strategy)
         self._returning = ReturningHosts(self._survey, now=now)
@@ -250,6 +252,7 @@ class Director:
         checks = {**dict.fromkeys(self._endangered(stored, now), now), **decision.checks}
         self._checks.update(checks, stored, self._survey.open_workers(stored).values(), now=now)
         changes += decision.changes + updates + stale_updates(stored) + stale_jobs(stored)
+        changes += self._conversions.decide(decision)
         return [
             replace(each, signals=deduplicated(each.signals, classes, now=now)) for each in changes
         ]

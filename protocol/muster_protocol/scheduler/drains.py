@@ -71,7 +71,7 @@ def drain_changes(
         if node in stored.drains or wall > entry.record.deadline + UNDONE_SHOWN_S:
             yield PlannedChange(Delete(UNDONE_DRAINS + node, entry.revision))
     for node, entry in stored.drains.items():
-        if entry.record.databases and not stored.is_held:
+        if entry.record.databases:
             yield from _next_step(stored, names, unheard_s, NodeId(node), wall)
 
 

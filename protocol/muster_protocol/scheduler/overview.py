@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from muster_protocol.base.wire.framing import Decoder
 from muster_protocol.programs.conditions import Condition, Down, condition_of, program_condition
+from muster_protocol.programs.conversions import Conversion
 from muster_protocol.programs.exchange import FinalStep, Gpu, HostData, InstanceState, Phase
 from muster_protocol.programs.failover import FailoverTime
 from muster_protocol.programs.images import HostImage, ImageLookup
@@ -305,6 +306,7 @@ class Overview(msgspec.Struct, frozen=True, array_like=True, tag=5):
     starting: tuple[str, ...] = ()
     """The names of the hosts whose worker is expected soon (`starting_hosts`)."""
     drains: tuple[DrainView, ...] = ()
+    conversion: Conversion | None = None
 
 
 OVERVIEWS: Final[Decoder[Overview]] = Decoder(Overview)

@@ -160,6 +160,7 @@ class Overviews(msgspec.Struct):
                 for node, entry in {**stored.undone_drains, **stored.drains}.items()
                 if entry.record.databases
             ),
+            conversion=stored.conversion.record if stored.conversion else None,
         )
 
     def _lease(self, session: str, stored: StoredPrograms, now: float) -> LeaseView:

@@ -22,6 +22,8 @@ import msgspec
 from msgspec.structs import replace
 
 from muster_protocol.errors import Refused, RemoteError
+from muster_protocol.programs import ingress
+from muster_protocol.programs.conversions import CONVERSION_RECORDS, CONVERSIONS, PARTS, Conversion
 from muster_protocol.programs.listings import LISTED, LISTED_RECORDS, ListedPorts
 from muster_protocol.programs.member_jobs import MEMBER_JOBS, RUNS, MemberJob
 from muster_protocol.programs.postgres.generations import DATABASE_RECORDS, DATABASES, Database
@@ -67,6 +69,7 @@ _DECODERS: Final = {
     LISTED: LISTED_RECORDS,
     RUNS: MEMBER_JOBS,
     DATABASES: DATABASE_RECORDS,
+    CONVERSIONS: CONVERSION_RECORDS,
 }
 
 
@@ -106,6 +109,7 @@ class StoredPrograms(msgspec.Struct, frozen=True):
     databases: Mapping[str, Database] = {}
     restoring: tuple[str, ...] = ()
     """The databases for whose restore the other programs wait."""
+    conversion: StoredRecord[Conversion] | None = None
 
     @property
     def is_held(self) -> bool:
@@ -197,6 +201,7 @@ class StoredReader:
             former_sessions=listings[FORMER_SESSIONS].entries,
             former_hosts=listings[FORMER_HOSTS].entries,
             pause=listings[PAUSES].entries.get(PAUSE.removeprefix(PAUSES)),
+            conversion=listings[CONVERSIONS].entries.get(ingress.NAME),
         )
         return self._stored
 
@@ -277,6 +282,7 @@ class PendingPrograms:
         tasks = ((name, each.record.task) for name, each in stored.programs.items())
         names.update((name, None) for name, task in tasks if task.address or task.data)
         names.update((name, None) for name, _ in stored.jobs)  # their runs come due
+        names.update(dict.fromkeys(PARTS if stored.conversion else ()))
         if not names:
             return replace(stored, programs={}, allocations={}, moves={})
         return replace(

@@ -136,7 +136,7 @@ class Trials:
         before = self._obstacles
         self._obstacles = {}
         for name, rollout in decision.rollouts.items():
-            trial = _Trial(decision, name, rollout)
+            trial = Trial(decision, name, rollout)
             if not (rollout.is_open and trial.program.is_wanted):
                 change = trial.begin()
             elif trial.has_passed():
@@ -152,7 +152,7 @@ class Trials:
         return [] if stored.is_held else changes
 
     def _failure(
-        self, trial: _Trial, obstacles: Mapping[tuple[str, int, float], float]
+        self, trial: Trial, obstacles: Mapping[tuple[str, int, float], float]
     ) -> Failure | None:
         """Why a trial has failed by now. `obstacles`: those of the previous decision."""
         now = trial.decision.now
@@ -163,7 +163,7 @@ class Trials:
                 return failure
         return None
 
-    def _fail(self, trial: _Trial, failure: Failure) -> PlannedChange:
+    def _fail(self, trial: Trial, failure: Failure) -> PlannedChange:
         """Store a failure, with the rollback if the program wants one. An agent that did not load
         has done nothing, so it is always rolled back, as after a failed import."""
         rollout = trial.rollout
@@ -178,7 +178,7 @@ class Trials:
         failed = rollouts.with_verdict(failed, Verdict(state="failed", why=failure.why))
         return trial.verdict(failed, signals=(trial.signal(failure),) if rollout.is_change else ())
 
-    def _why_agent_stays(self, trial: _Trial) -> str:
+    def _why_agent_stays(self, trial: Trial) -> str:
         """Why an agent keeps its failed version; "" if that has handled no event."""
         code = trial.program.task.agent
         good = trial.rollout.good
@@ -192,7 +192,7 @@ class Trials:
         return "the new version has saved a state" if has_saved else ""
 
 
-def _with_starting_hosts(trial: _Trial) -> Iterator[tuple[Failure, float]]:
+def _with_starting_hosts(trial: Trial) -> Iterator[tuple[Failure, float]]:
     """A trial's `failures`. The lack of a host gets more time while a starting one may end it."""
     for failure, timeout_s in trial.failures():
         if code_of(failure.reason) is Code.NO_HOST:
@@ -225,7 +225,7 @@ def stale_rollouts(stored: StoredPrograms) -> list[PlannedChange]:
     ]
 
 
-class _Trial:
+class Trial:
     """One program with its rollout, in one decision."""
 
     def __init__(self, decision: Decision, name: str, rollout: Rollout) -> None:

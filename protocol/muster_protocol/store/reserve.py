@@ -32,7 +32,7 @@ _OF_SCHEDULER: Final = (
 )  # fmt: skip
 _MORE_OF_SCHEDULER: Final = (
     "\0tasks/", "\0idle/", "\0updates/", "\0pauses/", "\0former-sessions/", "\0probe",
-    "\0databases/", "\0patroni/", "\0store/", "\0undone-drains/",
+    "\0databases/", "\0patroni/", "\0store/", "\0undone-drains/", "\0conversions/",
 )  # fmt: skip
 _OF_DEPLOYMENTS: Final = (
     "\0programs/", "\0history/", "\0code/", "\0secrets/", "\0undo/", "\0withdrawn/", "\0before/",

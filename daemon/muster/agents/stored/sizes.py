@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Final
 
 from muster.agents.stored.access import AgentStore
-from muster.agents.stored.tasks import STORED_TASKS
 from muster_protocol.agents.planned import planned_in, problem
 from muster_protocol.agents.state import SavedState, SavedTimer
 from muster_protocol.base.wire.framing import Decoder, encode
@@ -13,6 +12,7 @@ from muster_protocol.control.programs import AgentRow, AgentsParams, AgentsResul
 from muster_protocol.control.states import ProgramUsage, UsageResult
 from muster_protocol.programs.agent_names import called_name, full_name, key_of
 from muster_protocol.programs.records import STATES, Program
+from muster_protocol.programs.stored_tasks import STORED_TASKS
 from muster_protocol.store import commands
 from muster_protocol.store.deletions import TASKS
 from muster_protocol.store.usage import summary_of

@@ -11,7 +11,7 @@ later program of the same name.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, Literal
+from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
@@ -21,13 +21,14 @@ from muster.agents.stored.code import unused_code
 from muster_protocol.agents.expiry import IDLE
 from muster_protocol.agents.planned import rolled_back
 from muster_protocol.agents.state import SAVED_STATES
-from muster_protocol.base.wire.framing import Decoder, encode
+from muster_protocol.base.wire.framing import encode
 from muster_protocol.errors import Refused
 from muster_protocol.programs import records as r
 from muster_protocol.programs.agent_names import called_name
 from muster_protocol.programs.last_lines import LAST_LINES
 from muster_protocol.programs.member_jobs import RUNS
 from muster_protocol.programs.plans import check_basis
+from muster_protocol.programs.stored_tasks import STORED_TASKS, StoredTask
 from muster_protocol.store.commands import (
     Delete,
     Deleted,
@@ -49,21 +50,6 @@ POLL_INTERVAL_S: Final = 0.1
 _KEYS: Final = (r.STATES, r.BEFORE, r.UNDO, r.WITHDRAWN, r.APART, r.DATA, r.ROLLOUTS)
 _DIRECTORIES: Final = (r.HISTORY, RUNS, LAST_LINES, r.MOVES, r.BEFORE, r.APART, IDLE)
 """A removal deletes the key PREFIX + NAME for each of the former, and all below it for these."""
-
-
-class StoredTask(r.Record, frozen=True, kw_only=True):
-    """`then`: the program's record at the end; None for a removal. `has_shards`: the removed
-    program can save new agents until it has ended. `code`: the digests that may become unused.
-    `agent`: the full name of the one that an import replaces (`staging`)."""
-
-    kind: Literal["removal", "reset", "rollback", "import"]
-    then: r.Program | None = None
-    has_shards: bool = False
-    code: tuple[str, ...] = ()
-    agent: str = ""
-
-
-STORED_TASKS: Final[Decoder[StoredTask]] = Decoder(StoredTask)
 
 
 async def begin_removal(

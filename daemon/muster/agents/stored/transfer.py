@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from muster.agents.stored import staging
 from muster.agents.stored.access import AgentStore, concurrently, has_revision
 from muster.agents.stored.staging import ALL_ENTRIES
-from muster.agents.stored.tasks import POLL_INTERVAL_S, StoredTask, finish_import
+from muster.agents.stored.tasks import POLL_INTERVAL_S, finish_import
 from muster_protocol.agents.entries import PURGE_MARKER
 from muster_protocol.agents.export_lines import ExportedAgent, check_agent
 from muster_protocol.agents.staged import BLANK, directory_of, head_of, staged_entries_of
@@ -37,6 +37,7 @@ from muster_protocol.control.states import (
 from muster_protocol.errors import Refused
 from muster_protocol.programs.agent_names import called_name, key_of, shard_of
 from muster_protocol.programs.records import STATES, entries_of, record_bytes
+from muster_protocol.programs.stored_tasks import StoredTask
 from muster_protocol.store.commands import (
     AgentSummary,
     BulkTransaction,

@@ -15,7 +15,6 @@ import msgspec
 from msgspec.structs import replace
 
 from muster.agents.stored import staging
-from muster.agents.stored.tasks import STORED_TASKS
 from muster.backups.commands import databases
 from muster.backups.commands import manifest as m
 from muster.backups.commands.blobs import upload_of
@@ -54,6 +53,7 @@ from muster_protocol.programs.records import (
     secret_key,
 )
 from muster_protocol.programs.removal import removal_warning
+from muster_protocol.programs.stored_tasks import STORED_TASKS
 from muster_protocol.scheduler.secret_files import contents
 from muster_protocol.store.commands import Done, Get, KeyValue
 from muster_protocol.store.deletions import TASKS

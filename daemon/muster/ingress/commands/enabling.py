@@ -1,4 +1,4 @@
-"""Stores the programs of `muster ingress enable`, in an order that keeps the outage short."""
+"""Stores the programs of `muster ingress enable`. The leader carries out a conversion."""
 
 from __future__ import annotations
 
@@ -6,14 +6,17 @@ from collections.abc import Mapping
 from typing import Any
 
 from muster.client.errors import Conflict
+from muster.control.cli import render
 from muster.control.cli.context import Context, Exit
 from muster.scheduler.commands import retries
 from muster.scheduler.commands.run import await_start
-from muster.scheduler.commands.verdicts import until_up
-from muster.scheduler.commands.waiting import NotDone, ask_hosts, end_each, until_gone
-from muster_protocol.control.programs import ProgramRow
-from muster_protocol.programs import fronts, ingress
+from muster.scheduler.commands.verdicts import last_lines, until_up
+from muster.scheduler.commands.waiting import NotDone, Progress, end_each, until
+from muster_protocol.control.bases import DoneResult
+from muster_protocol.control.programs import ConversionRow, ProgramsResult, PutParams
+from muster_protocol.programs import ingress
 from muster_protocol.programs.addresses import check_address
+from muster_protocol.programs.conversions import PARTS, is_conversion, parts_of
 from muster_protocol.programs.plans import basis_of
 from muster_protocol.programs.records import Program
 
@@ -23,39 +26,66 @@ def enable(
 ) -> int:
     """Declare these programs, and remove the other parts of the ingress. Returns the exit code."""
     context.require("programs.put")
-    rows = {row.name: row for row in context.client.programs.list().programs}
-    programs = {name: row.program for name, row in rows.items() if row.program is not None}
-    own = (ingress.NAME, *fronts.companions(ingress.NAME))
-    before = [name for name in own if name in programs and fronts.is_part(programs[name].task)]
-    requests = _requests(wanted, secrets, programs, before)
+    rows = context.client.programs.list().programs
+    if any(row.conversion for row in rows):  # an interrupted command may have left it
+        _await_conversion(context)
+        rows = context.client.programs.list().programs
+    programs = {row.name: row.program for row in rows if row.program is not None}
+    parts = parts_of(programs)
+    requests = _requests(wanted, secrets, programs, list(parts))
     plans = [retries.put(context, dry_run=True, takes_address=True, **x) for x in requests.values()]
-    surplus = [name for name in before if name not in wanted]
+    surplus = [name for name in reversed(parts) if name not in wanted]
     if (surplus or any(plan.changes for plan in plans)) and not may_replace:
         hint = "muster export ingress shows them; repeat those that you want, and add --replace"
         raise Conflict("the ingress has other options", hint)
 
-    if surplus and (code := end_each(context, "programs.remove", surplus, "{} is removed".format)):
+    if is_conversion(parts, wanted):
+        numbers = _convert(context, requests, parts)
+        for name in surplus:
+            context.show(DoneResult(message=f"{name} is removed"), render.done)
+    elif code := end_each(context, "programs.remove", surplus, "{} is removed".format):
         return code
-    is_conversion = before == [ingress.NAME] and ingress.FRONT in wanted
-    numbers = {}
-    for name, fields in requests.items():
-        numbers[name] = retries.put(context, **fields).number
-        if name == ingress.FRONT and is_conversion:
-            _check_fronts(context, rows[ingress.NAME])
-    try:
-        code = _await_all(context, wanted, numbers)
-    except NotDone as error:
-        if not (is_conversion and _has_served(programs[ingress.NAME])):
-            raise
-        _undo_conversion(context, wanted, programs[ingress.NAME])
-        raise NotDone(str(error), "the single ingress runs again, as it was") from error
-    if code == Exit.OK and not before:
+    else:
+        numbers = {name: retries.put(context, **x).number for name, x in requests.items()}
+    code = _await_all(context, wanted, numbers)
+    if code == Exit.OK and not parts:
         context.terminal.note("publish a program with --route NAME:PORT, or `route` in a file")
     return code
 
 
-def _has_served(single: Program) -> bool:
-    return single.is_wanted and not ingress.is_issuer(single.task)
+def _convert(
+    context: Context, requests: Mapping[str, dict[str, Any]], parts: Mapping[str, Program]
+) -> dict[str, int]:
+    """Returns the numbers of the new declarations. Errors: NotDone if the leader has undone it."""
+    puts = [PutParams(**fields) for fields in requests.values()]
+    numbers: dict[str, int] = context.client.call("ingress.convert", declarations=puts).numbers
+    context.terminal.note("the cluster converts the ingress, even if this command is interrupted")
+    if (undone := _await_conversion(context)) is None:
+        return numbers
+    run = undone.program, undone.instance, undone.epoch
+    reason = "\n".join([undone.why, *(last_lines(context, *run) if undone.epoch else ())])
+    try:
+        for name in (name for name, each in parts.items() if each.is_wanted):
+            until_up(context, name, number=parts[name].number)
+    except NotDone as error:
+        outcome = f"the earlier ingress does not run either: {error}"
+        raise NotDone(f"{reason}\n{outcome}", error.hint) from error
+    raise NotDone(reason, "the conversion is undone, and the ingress is as it was")
+
+
+def _await_conversion(context: Context) -> ConversionRow | None:
+    """Wait while the leader converts the ingress. Returns the conversion if it is undone. Errors:
+    NotDone while all programs are on hold."""
+
+    def classify(result: ProgramsResult) -> Progress:
+        if all(x.conversion is None or x.conversion.state == "undone" for x in result.programs):
+            return "done"
+        if result.is_held:
+            raise NotDone("the conversion waits, because all programs are on hold", "muster resume")
+        return "busy"
+
+    result, _ = until(context, classify, ingress.NAME)
+    return next((row.conversion for row in result.programs), None)
 
 
 def _requests(
@@ -81,34 +111,10 @@ def _requests(
 
 def _await_all(context: Context, wanted: Mapping[str, Program], numbers: Mapping[str, int]) -> int:
     """Returns the exit code. Errors: NotDone."""
-    *first, last = sorted(wanted, key=[ingress.NAME, ingress.FRONT, ingress.ADDRESS].index)
+    *first, last = sorted(wanted, key=PARTS.index)
     for name in first:
         if context.as_json:  # it prints one result
             until_up(context, name, number=numbers[name])
         elif code := await_start(context, name, wanted[name].task, number=numbers[name]):
             return code
     return await_start(context, last, wanted[last].task, number=numbers[last])
-
-
-def _undo_conversion(context: Context, wanted: Mapping[str, Program], single: Program) -> None:
-    """Without this, all sites might stay down. Errors: NotDone."""
-    context.terminal.note("the conversion has failed, so the single ingress returns")
-    for name in fronts.companions(ingress.NAME):
-        if name in wanted:
-            retries.end(context, "programs.remove", name)
-            until_gone(context, name)
-    context.client.programs.rollback(ingress.NAME, to=single.number)
-    until_up(context, ingress.NAME, number=single.number)
-
-
-def _check_fronts(context: Context, single: ProgramRow) -> None:
-    """The single ingress must not stop if no front could follow it. Its own host refuses a front
-    until then, so only the other hosts can answer that. Errors: NotDone."""
-    try:
-        ask_hosts(context, ingress.FRONT)
-    except NotDone as error:
-        row = context.client.programs.list(ingress.FRONT).programs[0]
-        if len(row.copies) == 1 and any(each.node for each in single.copies):
-            return
-        retries.end(context, "programs.remove", ingress.FRONT)
-        raise NotDone(str(error), "the ingress runs on as it was") from error

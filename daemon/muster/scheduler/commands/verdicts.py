@@ -354,7 +354,7 @@ def _has_ended(context: Context, row: ProgramRow, instance: InstanceRow) -> NotD
     assert ended is not None
     lines = [
         f"{name} did not stay up on {ended.node}: {views.end(ended)}",
-        *_last_lines(context, name, instance.copy, ended.epoch),
+        *last_lines(context, name, instance.copy, ended.epoch),
     ]
     if count := _earlier_count(row):
         back = "declare that again"
@@ -406,7 +406,7 @@ def _failed_rollout(context: Context, row: ProgramRow, rollout: RolloutRow) -> N
         hint = refusal.hint
     lines = [first]
     if rollout.epoch:
-        lines += _last_lines(context, name, rollout.copy, rollout.epoch, rollout.member)
+        lines += last_lines(context, name, rollout.copy, rollout.epoch, rollout.member)
     if is_rolled_back:
         lines.append(f"{name} was rolled back to version {rollout.good}")
         hint = f"muster history {name} {rollout.number} shows what the failed version changes"
@@ -431,7 +431,7 @@ def _after_failure(row: ProgramRow) -> str:
     return joined(file_hint(row.program), f"{again}, {give_up}")
 
 
-def _last_lines(context: Context, name: str, slot: str, epoch: int, member: str = "") -> list[str]:
+def last_lines(context: Context, name: str, slot: str, epoch: int, member: str = "") -> list[str]:
     """The end of one run's output, indented. `member`: only its lines, since the others run on."""
     try:
         log = context.requests.programs_logs(name=name, copy=slot, last=LINES_SEARCHED)

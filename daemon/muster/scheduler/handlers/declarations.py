@@ -99,10 +99,15 @@ class DeclarationHandlers(LeaderHandlers):
     # --- muster run ---------------------------------------------------------------------------
 
     async def programs_put(self, params: p.PutParams, caller: Caller) -> p.PutResult:
-        name = params.name
         records = StoredRecords(self._node)
+        return await self.put(params, caller, records, Versions(self._node, records, params.name))
+
+    async def put(
+        self, params: p.PutParams, caller: Caller, records: StoredRecords, versions: Versions
+    ) -> p.PutResult:
+        """Complete and check a declaration, and let `versions` store it."""
+        name = params.name
         wanted = await self._completed(params)
-        versions = Versions(self._node, records, name)
         while True:  # again if somebody else was faster
             before = await versions.read_to_declare()
             params, wanted = _with_blobs(versions, params, wanted)

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import asdict, replace
 
+from muster.scheduler.handlers.operation_rows import conversion_row, drain_row
 from muster_protocol.base.wire.membership import PRESENT, MemberState
 from muster_protocol.control.programs import (
     ChoiceRow,
-    DrainRow,
     EndedRow,
     ExplainResult,
     FailoverRow,
@@ -25,6 +25,7 @@ from muster_protocol.control.programs import (
     TargetRow,
 )
 from muster_protocol.errors import Refused
+from muster_protocol.programs import ingress
 from muster_protocol.programs.agent_names import SHARDS, shard_of
 from muster_protocol.programs.conditions import Condition, Down, health_note, program_condition
 from muster_protocol.programs.exchange import InstanceState, Phase
@@ -132,14 +133,7 @@ class ProgramRows:
             is_store_full=self._overview.is_store_full,
             former_hosts=sorted(map(self._name, self._overview.former_hosts)),
             starting_hosts=list(self._overview.starting),
-            drains=[
-                DrainRow(
-                    node=self._name(each.node),
-                    state="undone" if each.is_undone else "checking",
-                    databases=list(each.databases),
-                )
-                for each in self._overview.drains
-            ],
+            drains=[drain_row(each, self._name(each.node)) for each in self._overview.drains],
             programs=[self.program(name, key) for name in names if only in ("", name)],
             hosts=[
                 self._host_row(host)
@@ -264,6 +258,7 @@ class ProgramRows:
             rollout=self._rollout(name),
             targets=self._targets(name, program) if program and program.targets else [],
             jobs=[self.program(each) for each in jobs if each in self._overview.programs],
+            conversion=conversion_row(self._overview.conversion) if name == ingress.NAME else None,
         )
 
     def _targets(self, name: str, program: Program) -> list[TargetRow]:

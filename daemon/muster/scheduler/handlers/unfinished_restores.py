@@ -8,11 +8,12 @@ from __future__ import annotations
 from typing import Final
 
 from muster.agents.stored.access import AgentStore
-from muster.agents.stored.tasks import STORED_TASKS, end_import
+from muster.agents.stored.tasks import end_import
 from muster.store.handlers.stored_records import StoredRecords
 from muster_protocol.errors import Refused
 from muster_protocol.programs.records import Program
 from muster_protocol.programs.removal import removal_warning
+from muster_protocol.programs.stored_tasks import STORED_TASKS
 from muster_protocol.store.deletions import TASKS
 
 RESTORING: Final = "\0restoring/"

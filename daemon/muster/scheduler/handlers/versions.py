@@ -248,23 +248,29 @@ class Versions:
     async def store(self, program: Program, declaration: Declaration | None = None) -> bool:
         """Store the program, with its entry in the history if that changes. False if somebody else
         has changed the program since `read`."""
-        await refuse_unfinished_restore(self._records, self._name, self.program)
+        others = await self.without_program(declaration)
         key = PROGRAMS + self._name
         value = record_bytes(program)
         if declaration is not None and self.has_history:
-            unchanged = [Condition(key, "revision", "=", self._revision)]
-            if self.program is None:
-                unchanged.append(Condition(TASKS + self._name, "revision", "=", NEW))
-            marks = (Put(guard.key, self._name.encode()) for guard in self._guards)
-            changes = (Put(key, value), *self._history_changes(declaration), *marks)
             guards = (*self._guards, *self._references)
-            result = await self._records.execute(Transaction((*unchanged, *guards), changes))
+            transaction = replace(others, then=(Put(key, value), *others.then))
+            result = await self._records.execute(transaction)
             if isinstance(result, Transacted):
                 return result.succeeded
             # A full store still takes a small change of a program. Its history then lacks the user.
             if guards or not (isinstance(result, Rejected) and result.is_full):
                 raise as_error(result, key)
         return await self._records.write(key, value, expected=self._revision)
+
+    async def without_program(self, declaration: Declaration | None) -> Transaction:
+        """The transaction of `store`, without the program's record. Errors: Refused."""
+        await refuse_unfinished_restore(self._records, self._name, self.program)
+        unchanged = [Condition(PROGRAMS + self._name, "revision", "=", self._revision)]
+        if self.program is None:
+            unchanged.append(Condition(TASKS + self._name, "revision", "=", NEW))
+        changes = self._history_changes(declaration) if declaration is not None else []
+        changes += (Put(guard.key, self._name.encode()) for guard in self._guards)
+        return Transaction((*unchanged, *self._guards, *self._references), tuple(changes))
 
     def _history_changes(self, declaration: Declaration) -> list[Put | Delete]:
         number = declaration.program.number

@@ -64,7 +64,7 @@ NEEDS = {
         states.migrate blobs.pin blobs.prepare blobs.replicate blobs.locate""",
     ("deploy", "all"): """programs.stop programs.move programs.reset programs.verify programs.use
         programs.remove programs.hold volumes.export volumes.hosts exec.start exec.send
-        states.import volumes.files volumes.read postgres.user postgres.give""",
+        states.import volumes.files volumes.read postgres.user postgres.give ingress.convert""",
     ("admin", "all"): """join leave forget safe-to-stop upgrade.finish doctor agents.unpark
         agents.call bootstrap.reset config config.reload monitor debug.flight alerts.test
         alerts.silence backup.store backup.shared backup.origin volumes.import volumes.piece

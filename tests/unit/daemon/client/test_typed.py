@@ -46,6 +46,7 @@ def test_each_request_has_a_typed_method() -> None:
         "exec.send",
         "exec.start",
         "ingress.backends",
+        "ingress.convert",
         *(f"ingress.{each}" for each in ("publish", "published", "report")),
         *(f"patroni.{each}" for each in ("confirm", "keys", "report", "secrets", "write")),
         *(f"postgres.{each}" for each in ("await-backup", "found", "give", "list", "user")),

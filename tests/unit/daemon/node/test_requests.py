@@ -14,7 +14,7 @@ from muster_protocol.control.methods import METHODS
 
 ANSWERING = [kind for name, kind in vars(service).items() if name.endswith("Handlers")]
 
-BY_ANOTHER = [f"programs.{word}" for word in ("stop", "start", "use", "hold")]
+BY_ANOTHER = [f"programs.{word}" for word in ("put", "stop", "start", "use", "hold")]
 """Commands whose shared function writes the audit log."""
 
 
