@@ -693,6 +693,9 @@ class ProgramRow(Result, frozen=True, kw_only=True):
     """The members of a group that have a schedule, each as a job with the name GROUP/MEMBER."""
     conversion: ConversionRow | None = None
     """Only of the ingress. None once it has succeeded."""
+    verdict: str = ""
+    """On its newest deployment: pending; up; partial, while some instances are up, and the others
+    are expected; refused by the hosts; failed; or rolled-back. "" if it is stopped, or a job."""
 
 
 class GpuRow(Result, frozen=True, kw_only=True):

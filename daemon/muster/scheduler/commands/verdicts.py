@@ -1,9 +1,7 @@
-"""Waits for programs that start or move, and turns the outcome into the command's verdict.
+"""Waits for programs that start or move, and words the verdict on them.
 
-The leader judges each declaration (`RolloutRow`), and a command reports that verdict, whether it
-has made the declaration or only repeated it. After the verdict, for a move, and for a program
-without trials, the command's own rule applies: each instance has to run for `UP_S`, and the first
-failure ends the wait.
+`control.verdicts` decides. A command only adds how long it waits: it gives up when nothing
+advances, and it lets the hosts check again if a refusal or a failure may be outdated.
 """
 
 from __future__ import annotations
@@ -21,18 +19,23 @@ from muster.scheduler.commands.progress import (
     Activity,
     Reporter,
     activities,
-    activity_of,
     unhealthy,
 )
 from muster.scheduler.commands.waiting import NotDone, Progress, Recheck, Stall
+from muster_protocol.control.verdicts import (
+    Judgement,
+    has_crashed,
+    has_problem,
+    is_new,
+    is_refused,
+    is_up,
+    judge,
+)
 from muster_protocol.programs.reasons import Code
 from muster_protocol.programs.removal import removal_warning, rollback_warning
 from muster_protocol.programs.rollouts import UP_S
-from muster_protocol.programs.side_members import side_members
-from muster_protocol.programs.workloads import is_agent
 from muster_protocol.scheduler.gpus import needs_more_gpus
 from muster_protocol.scheduler.placement import mismatch
-from muster_protocol.scheduler.progress_notes import step_of
 
 if TYPE_CHECKING:
     from muster.control.cli.context import Context
@@ -115,26 +118,28 @@ class Start:
             raise NotDone(f"somebody has stopped {self.name}", f"muster start {self.name}")
         needs_verdict = not self._slots and self._rolled_back is None
         rollout = self._own_rollout(row, row.program) if needs_verdict else None
+        judgement = judge(row, rollout, self._slots)
+        if judgement.ended is not None:
+            raise _has_ended(context, row, judgement.ended)
         if rollout is None or rollout.state == "healthy":
-            return self._by_own_rule(context, row)
+            return self._of_instances(row, judgement)
         self._has_seen_trial |= rollout.state == "trial"
         # The cause of a refusal, or of a failure from before this command, may be gone by now.
         had_no_host = rollout.cause is not None and rollout.cause.code == Code.NO_HOST
-        may_be_outdated = had_no_host or not self._has_seen_trial
-        may_recover = may_be_outdated and _may_recover(row, rollout)
+        may_recover = judgement.may_recover and (had_no_host or not self._has_seen_trial)
         if may_recover and had_no_host and _is_misplaced(row, result):
             # It stays where it cannot pass, unless its move begins soon.
             current = activities((row, instance) for instance in row.copies)
             if not self._stall.is_too_long(current, now=waiting.now()):
                 return current
-        elif may_recover or rollout.state == "trial":
-            return self._on_trial(context, row, rollout)
+        elif may_recover or judgement.verdict == "pending":
+            return self._on_trial(row, rollout)
         error = _failed_rollout(context, row, rollout)
-        if rollout.state != "rolled-back":
+        if judgement.verdict != "rolled-back":
             raise error
         self._rolled_back = error
         self._stall = Stall()
-        return self._by_own_rule(context, row)
+        return self._follow(context, row, result)
 
     def _own_rollout(self, row: ProgramRow, program: Program) -> RolloutRow | None:
         """The rollout of this command's declaration. Errors: NotDone if another one has replaced
@@ -155,66 +160,44 @@ class Start:
         what = f"somebody has replaced version {self._number} of {self.name} by version {declared}"
         raise NotDone(f"{what} before its verdict", f"muster history {self.name}")
 
-    def _on_trial(self, context: Context, row: ProgramRow, rollout: RolloutRow) -> list[Activity]:
+    def _on_trial(self, row: ProgramRow, rollout: RolloutRow) -> list[Activity]:
         """Errors: NotDone if the trial does not get on."""
-        for instance in row.copies:
-            if instance.state == "failed":
-                raise _has_ended(context, row, instance)  # it waits for an operator
         current = activities((row, instance) for instance in row.copies)
         current += [
             unhealthy(row, each)
             for each in row.copies
-            if _has_problem(row, each) and not each.is_refused
+            if has_problem(row, each) and not each.is_refused
         ]
         is_coming = any(_is_coming(row, instance) for instance in row.copies)
         lacks_gpus = all(
-            needs_more_gpus(each.reason) and not (each.node and _is_new(row, each))
+            needs_more_gpus(each.reason) and not (each.node and is_new(row, each))
             for each in row.copies
         )
         may_get_verdict = is_coming or rollout.good  # the leader may still roll it back
         if current or (may_get_verdict and not lacks_gpus):
-            current = [_count(row, is_new=rollout.is_new), *current]
+            current = [_count(row, is_rollout=rollout.is_new), *current]
         if self._stall.is_too_long(current, now=waiting.now()):
             raise waiting.stalled(current) or waiting.waits(self.name, [row])
         return current
 
-    def _activities(
-        self, row: ProgramRow, instances: list[InstanceRow], others: list[InstanceRow]
-    ) -> list[Activity]:
-        """The progress to show. `others`: those of the instances that are not up."""
-        current = activities((row, instance) for instance in others)
-        if self._slots or not (current or any(_is_coming(row, each) for each in others)):
-            return current
-        is_new = any(each.node and not _is_new(row, each) for each in instances)
-        return [_count(row, is_new=is_new), *current]
-
-    def _by_own_rule(self, context: Context, row: ProgramRow) -> list[Activity] | None:
-        """Without `slots`, some instances may go on waiting for a host. Errors: NotDone if one has
-        failed, or none runs."""
-        instances = [each for each in row.copies if not self._slots or each.copy in self._slots]
-        for instance in instances:
-            if _has_crashed(instance) and _is_new(row, instance):
-                raise _has_ended(context, row, instance)
-        others = [each for each in instances if not is_up(row, each, is_move=bool(self._slots))]
-        if instances and not others:
+    def _of_instances(self, row: ProgramRow, judgement: Judgement) -> list[Activity] | None:
+        """What is under way without an open trial; None once the program runs. Errors: NotDone."""
+        if judgement.verdict == "up":
             return None
-        current = self._activities(row, instances, others)
+        awaited = judgement.awaited
+        current = activities((row, instance) for instance in awaited)
+        if not self._slots and (current or any(_is_coming(row, each) for each in awaited)):
+            current.insert(0, _count(row, is_rollout=bool(_earlier_count(row))))
         # After a rollback, hosts refuse the program until the leader has moved its volume.
-        is_refused = bool(others) and all(waiting.is_refused(row, each) for each in others)
-        is_hopeless = is_refused and self._rolled_back is None
-        if not (is_hopeless or self._stall.is_too_long(current, now=waiting.now())):
-            if self._rolled_back is None:
-                return current
-            return [
-                Activity(name=self.name, text="rolling back to the last good version"),
-                *current,
-            ]
-        if not is_hopeless and (error := waiting.stalled(current)):
-            raise error
-        is_outdated = any(each.node and not _is_new(row, each) for each in others)
-        if self._slots or is_outdated or len(others) == len(instances):
-            raise waiting.waits(self.name, [replace(row, copies=others)])
-        return None
+        if judgement.verdict != "refused" or self._rolled_back is not None:
+            if not self._stall.is_too_long(current, now=waiting.now()):
+                back = Activity(name=self.name, text="rolling back to the last good version")
+                return current if self._rolled_back is None else [back, *current]
+            if error := waiting.stalled(current):
+                raise error
+        if judgement.verdict == "partial":
+            return None
+        raise waiting.waits(self.name, [replace(row, copies=list(awaited))])
 
 
 def until_all_over(context: Context, starts: Sequence[Start]) -> ProgramsResult:
@@ -269,7 +252,7 @@ def until_moved(context: Context, name: str, to: str) -> None:
             ended = instance.ended
             first = first_epochs.setdefault(instance.copy, ended.epoch if ended else 0)
             has_run_there = ended is not None and ended.node == to and ended.epoch > first
-            if has_run_there and _has_crashed(instance):
+            if has_run_there and has_crashed(instance):
                 raise _has_ended(context, row, instance)
         return "quiet"
 
@@ -292,47 +275,13 @@ def not_moved(name: str, to: str, result: ProgramsResult) -> NotDone:
     return NotDone(f"{name} has not moved: {notes[0]}", hint)
 
 
-def is_up(
-    row: ProgramRow, instance: InstanceRow, *, min_age_s: float = UP_S, is_move: bool = False
-) -> bool:
-    """Whether an instance runs the present version, and has done so for long enough. A move
-    waits for no side member, and a start only until its first failure."""
-    if not instance.judged.is_up or row.program is None or not _is_new(row, instance):
-        return False
-    side = side_members(row.program)
-    awaited = [m for m in instance.members if not (m.name in side and (is_move or m.restarts))]
-    if any(each.state in ("waiting", "starting", "stopping") for each in awaited):
-        return False
-    return is_agent(row.program.task) or (instance.age_s or 0.0) >= min_age_s
-
-
-def _is_new(row: ProgramRow, instance: InstanceRow) -> bool:
-    """Whether this instance runs, or ran, the program's present version."""
-    return row.program is not None and instance.version == row.program.version
-
-
-def _has_crashed(instance: InstanceRow) -> bool:
-    """Whether it is down after a failure. One that is only moving may have earlier failures."""
-    was_interrupted = instance.ended is not None and instance.ended.was_interrupted
-    return bool(instance.failures) and not instance.node and not was_interrupted
-
-
-def _has_problem(row: ProgramRow, instance: InstanceRow) -> bool:
-    """Whether an instance of the present version runs, but has a note that reports no progress. A
-    group runs although a member restarts."""
-    if instance.state != "running" or not instance.note or not _is_new(row, instance):
-        return False
-    activity = activity_of(row, instance)
-    return activity is None or activity.is_routine
-
-
 def _is_coming(row: ProgramRow, instance: InstanceRow) -> bool:
     """Whether an instance has a host, and nothing keeps the present version from it."""
-    return bool(instance.node) and not waiting.is_refused(row, instance)
+    return bool(instance.node) and not is_refused(row, instance)
 
 
-def _count(row: ProgramRow, *, is_new: bool) -> Activity:
-    """How many instances are up. `is_new`: they replace another version."""
+def _count(row: ProgramRow, *, is_rollout: bool) -> Activity:
+    """How many instances are up. `is_rollout`: they replace another version."""
     total = len(row.copies)
     has_check = row.program is not None and row.program.task.health is not None
     min_age_s = 0.0 if has_check else UP_S  # a rollout goes on as soon as a check succeeds
@@ -340,10 +289,10 @@ def _count(row: ProgramRow, *, is_new: bool) -> Activity:
     if total == 1 or (row.program is not None and row.program.keyed):
         text = "waiting for the leader's verdict" if done == total else "starting"
         return Activity(name=row.name, text=text, is_routine=True)
-    text = f"{done} of {total} instances run{' the new version' if is_new else ''}"
+    text = f"{done} of {total} instances run{' the new version' if is_rollout else ''}"
     short = f"{done} of {total}"
     return Activity(
-        name=row.name, text=text, short=short, done=done, total=total, is_routine=not is_new
+        name=row.name, text=text, short=short, done=done, total=total, is_routine=not is_rollout
     )
 
 
@@ -363,22 +312,6 @@ def _has_ended(context: Context, row: ProgramRow, instance: InstanceRow) -> NotD
             back += rollback_warning(row.program)
         lines.append(f"{count} of its instances keep the earlier version: to go back, {back}")
     return NotDone("\n".join(lines), joined(port_hint(context, lines), _after_failure(row)))
-
-
-def _may_recover(row: ProgramRow, rollout: RolloutRow) -> bool:
-    """Whether a version that has failed is on its way to becoming healthy after all."""
-    if rollout.state != "failed":
-        return False
-    if any(member.state == "failed" for each in row.copies for member in each.members):
-        return False
-    refused = [each for each in row.copies if each.is_refused and step_of(each.reason) is None]
-    if len(refused) == len(row.copies) or any(each.node for each in refused):
-        return False
-    tried = [each for each in row.copies if _is_new(row, each) and (each.node or each.failures)]
-    if not rollout.epoch:  # the hosts had refused it
-        return not any(map(_has_crashed, tried))
-    failed = [each for each in tried if each.failures or each.copy == rollout.copy] or tried
-    return bool(failed) and all(is_up(row, each) and not _has_problem(row, each) for each in failed)
 
 
 def _is_misplaced(row: ProgramRow, result: ProgramsResult) -> bool:
@@ -421,7 +354,7 @@ def _failed_rollout(context: Context, row: ProgramRow, rollout: RolloutRow) -> N
 
 
 def _earlier_count(row: ProgramRow) -> int:
-    return sum(bool(each.node) and not _is_new(row, each) for each in row.copies)
+    return sum(bool(each.node) and not is_new(row, each) for each in row.copies)
 
 
 def _after_failure(row: ProgramRow) -> str:

@@ -33,10 +33,10 @@ from muster.scheduler.commands.progress import (
     Activity,
     Reporter,
     activities,
-    activity_of,
 )
 from muster_protocol.control.bases import DoneResult
 from muster_protocol.control.connection import TEMPORARY
+from muster_protocol.control.verdicts import is_refused
 from muster_protocol.errors import LocalError
 from muster_protocol.programs.postgres.declaration import is_database_address
 from muster_protocol.programs.reasons import FAILED_BUILDS, LOADS, Code, code_of
@@ -469,13 +469,6 @@ def instances_of(
     """All instances with their programs, or those on this host."""
     for row in result.programs:
         yield from ((row, instance) for instance in row.copies if host in ("", instance.node))
-
-
-def is_refused(row: ProgramRow, instance: InstanceRow) -> bool:
-    """Whether no host can run an instance. A leader of an earlier release also says so while a
-    check takes long, or data are on their way."""
-    activity = activity_of(row, instance)
-    return instance.is_refused and (activity is None or activity.is_routine)
 
 
 def stalled(current: Sequence[Activity]) -> NotDone | None:

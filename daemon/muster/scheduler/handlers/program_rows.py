@@ -24,6 +24,7 @@ from muster_protocol.control.programs import (
     RolloutRow,
     TargetRow,
 )
+from muster_protocol.control.verdicts import verdict_of
 from muster_protocol.errors import Refused
 from muster_protocol.programs import ingress
 from muster_protocol.programs.agent_names import SHARDS, shard_of
@@ -244,7 +245,7 @@ class ProgramRows:
             default_state = "waiting"
             next_wall = self._next_run(program, instances)
         jobs = [f"{name}/{member}" for member in jobs_of(program.task)] if program else []
-        return ProgramRow(
+        row = ProgramRow(
             name=name,
             state=min(
                 (instance.state for instance in instances),
@@ -260,6 +261,7 @@ class ProgramRows:
             jobs=[self.program(each) for each in jobs if each in self._overview.programs],
             conversion=conversion_row(self._overview.conversion) if name == ingress.NAME else None,
         )
+        return replace(row, verdict=verdict_of(row))
 
     def _targets(self, name: str, program: Program) -> list[TargetRow]:
         return [

@@ -11,8 +11,9 @@ from muster.health.page.collect import PageView
 from muster.health.page.outages import outage_of
 from muster.health.page.program_page import program_headline
 from muster.health.page.program_tables import instance_state, kind_of
-from muster.scheduler.commands import program_views, verdicts
+from muster.scheduler.commands import program_views
 from muster.scheduler.handlers.program_rows import ProgramRows
+from muster_protocol.control import verdicts
 from muster_protocol.control.programs import ProgramsResult
 from muster_protocol.programs.exchange import InstanceState, MemberPhase, MemberState, Phase
 from muster_protocol.programs.reasons import Code, cause_of
