@@ -197,6 +197,19 @@ def test_the_single_ingress_never_stops_if_no_host_takes_a_front(monkeypatch):
     assert list(site.hosts.roles.values()) == ["single"]
 
 
+def test_the_single_ingress_is_declared_only_when_slow_fronts_have_ended(monkeypatch):
+    """Otherwise a long `--drain` would use up the time that it has for its start."""
+    site = Site(monkeypatch, EVERYWHERE)
+    for _, process in site.hosts.running():
+        process.ignores_term = site.hosts.roles[process.epoch] == "front"
+    begin(site, SINGLE)
+    site.daemon.run(30.0)
+    assert site.outcome()[1:] == (set(AS_FRONTS), "converting")
+    outcome = site.operator.muster(*SINGLE)
+    assert outcome.code == 0, outcome.stderr
+    assert site.outcome() == running(SINGLE)
+
+
 def test_an_ingress_converts_on_its_only_host(monkeypatch):
     site = Site(monkeypatch, (*SINGLE, "--on", "h1"))
     outcome = site.operator.muster(*EVERYWHERE, "--on", "h1")
