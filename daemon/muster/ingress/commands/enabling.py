@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from muster.client.errors import Conflict
+from muster.client.errors import Conflict, Unsupported
 from muster.control.cli import render
 from muster.control.cli.context import Context, Exit
+from muster.ingress.commands import early_conversion
 from muster.scheduler.commands import retries
 from muster.scheduler.commands.run import await_start
 from muster.scheduler.commands.verdicts import last_lines, until_up
@@ -58,7 +59,10 @@ def _convert(
 ) -> dict[str, int]:
     """Returns the numbers of the new declarations. Errors: NotDone if the leader has undone it."""
     puts = [PutParams(**fields) for fields in requests.values()]
-    numbers: dict[str, int] = context.client.call("ingress.convert", declarations=puts).numbers
+    try:
+        numbers: dict[str, int] = context.client.call("ingress.convert", declarations=puts).numbers
+    except Unsupported:
+        return early_conversion.convert(context, requests, parts)
     context.terminal.note("the cluster converts the ingress, even if this command is interrupted")
     if (undone := _await_conversion(context)) is None:
         return numbers

@@ -256,15 +256,20 @@ def test_a_program_that_waits_for_anything_else_is_undone_in_the_end(monkeypatch
     assert site.outcome() == running(SINGLE, "undone")
 
 
-def test_an_earlier_cluster_refuses_a_conversion_and_takes_other_changes(monkeypatch):
-    site = Site(monkeypatch)
+@pytest.mark.parametrize("fault", ["", "refused", "crashes"])
+def test_in_an_earlier_cluster_the_command_converts_the_ingress(monkeypatch, fault):
+    site = Site(monkeypatch, front=fault)
     site.daemon.node.cluster_version = lambda: features.CONVERSIONS.cluster_version - 1
     site.daemon.node.store().configuration = None
     site.daemon.node.speakers = lambda _: [SimpleNamespace(newest=None)]
     site.hosts.registry.version = site.daemon.node.cluster_version()
     outcome = site.operator.muster(*EVERYWHERE)
-    assert (outcome.code, "needs cluster version 8" in outcome.stderr) == (1, True)
-    assert site.operator.muster(*SINGLE, "--wait", "1m").code == 0
+    assert outcome.code == (1 if fault else 0), outcome.stderr
+    site.daemon.run(SETTLED_S)
+    assert site.outcome() == running(SINGLE if fault else EVERYWHERE)
+    assert site.hosts.stored().conversion is None
+    assert site.operator.muster(*SINGLE).code == 0
+    site.daemon.run(SETTLED_S)
     assert site.outcome() == running(SINGLE)
 
 
