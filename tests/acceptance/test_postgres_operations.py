@@ -155,4 +155,5 @@ def test_a_standby_recovers_after_the_primary_has_dropped_its_wal(database):
     primary.run(f"muster postgres psql db -- {switch * 6}")
     primary.run(f"{limits.format('1GB', '8GB')} && muster undrain {standby.name}")
     database.await_problem(f"on {standby.name} is behind")
+    database.await_problem("has already been removed")
     database.judge()

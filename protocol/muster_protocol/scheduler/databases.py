@@ -139,7 +139,8 @@ def _of_late_standbys(
     if report is not None and not report.is_serving:
         return "standby", Severity.WARNING, f"{subject} is not ready: {report.note}", logs
     if report is not None and report.fault == "cannot-stream":
-        return "standby", Severity.WARNING, f"{subject} does not stream: {report.note}", logs
+        text = f"{subject} is behind, because it does not stream: {report.note}"
+        return "standby", Severity.WARNING, text, logs
     fix = f"{logs}; if that host is gone: muster postgres replace {name} {host} NEW"
     return "standby", Severity.WARNING, f"{subject} is {'behind' if report else 'down'}", fix
 
