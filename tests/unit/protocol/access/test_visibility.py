@@ -45,6 +45,8 @@ def test_a_list_has_only_the_rows_of_the_caller(method):
         result = msgspec.structs.asdict(visible(sample(METHODS[method].result, text), SHOP))
         for hosts in ("hosts", "former_hosts", "starting_hosts"):
             result.pop(hosts, None)
+        if "drains" in result:  # they are about hosts, too, but they name databases
+            result["drains"] = [name for each in result["drains"] for name in each.databases]
         return [value for value in result.values() if isinstance(value, list | dict)]
 
     assert all(rows("shop"))
