@@ -357,6 +357,9 @@ def test_a_trial_tells_a_mistyped_setting_from_damaged_data(place: Place) -> Non
         (place.data / "postgresql.auto.conf").write_text("")
         (place.data / name).write_text("shared_preload_libraries = 'typo'\n")
         assert '"typo"' in why_no_start()
+    for command, is_fatal in (("typo %f %p", True), ("cp /archive/%f %p", False)):
+        (place.data / "postgresql.conf").write_text(f"restore_command = '{command}'\n")
+        assert ("restore_command" in why_no_start()) == is_fatal
     assert not list(place.directory.glob("trial")), "it leaves its directory behind"
 
 

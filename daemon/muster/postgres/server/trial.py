@@ -1,14 +1,17 @@
 """Finds out whether a new clone could start on this host, without touching the present data.
 
 PostgreSQL fails in the same way for a mistyped setting as for damaged data, apart from the words of
-its message. So this starts a second server with the same settings, on an empty database.
+its message. So this starts a second server with the same settings, on an empty database. That is no
+standby, because it must not replay the archive, so `restore_command` is tried by itself.
 """
 
 from __future__ import annotations
 
 import contextlib
+import re
 import shlex
 import shutil
+import subprocess
 from pathlib import Path
 from typing import Final
 
@@ -18,6 +21,12 @@ from muster.postgres.server.place import Place, last_error, run_tool
 from muster_protocol.errors import LocalError
 
 TIMEOUT_S: Final = 120.0
+
+RESTORE_TIMEOUT_S: Final = 30
+"""For a file that the archive lacks. PostgreSQL would wait for ever, without streaming."""
+
+NOT_FOUND_CODE_MAX: Final = 125
+"""PostgreSQL ends a standby whose `restore_command` exits with a higher code, or by a signal."""
 
 ISOLATED: Final = {
     "listen_addresses": "",
@@ -58,7 +67,8 @@ def _start_and_stop(place: Place, directory: Path, settings: dict[str, str]) -> 
     settings["data_directory"] = str(directory)
     settings["port"] = str(place.settings.patroni_port)  # it only names the socket's file
     settings["unix_socket_directories"] = str(place.runtime)
-    options = shlex.join(f"--{name}={value}" for name, value in settings.items())
+    words = [f"--{name}={value}" for name, value in settings.items()]
+    options = shlex.join(words)
     log = directory / "log"
     pg_ctl = "pg_ctl", "--pgdata", directory, "--silent"
     try:
@@ -68,3 +78,17 @@ def _start_and_stop(place: Place, directory: Path, settings: dict[str, str]) -> 
     finally:
         if (directory / "postmaster.pid").exists():
             run_tool(*pg_ctl, "stop", "--mode=immediate", timeout_s=TIMEOUT_S)
+    query = "postgres", "-C", "restore_command", "-D", str(directory), *words
+    if command := run_tool(*query, timeout_s=TIMEOUT_S).strip():
+        _try_restore(place, command, directory / "restored")
+
+
+def _try_restore(place: Place, command: str, target: Path) -> None:
+    """Ask for the history of a timeline that does not exist, as each standby does at its start."""
+    values = {"f": "7FFFFFFF.history", "p": str(target), "r": "0" * 24, "%": "%"}
+    command = re.sub("%([fpr%])", lambda found: values[found[1]], command)
+    argv = "timeout", "--signal=KILL", str(RESTORE_TIMEOUT_S), "sh", "-c", command
+    null = subprocess.DEVNULL
+    code = subprocess.call(argv, cwd=place.data, stdin=null, stdout=null, stderr=null)  # noqa: S603 (the operator's setting)
+    if not 0 <= code <= NOT_FOUND_CODE_MAX:
+        raise LocalError("its restore_command hangs, or cannot be run")
