@@ -132,11 +132,18 @@ class UrlUpdates:
         outdated = collections.defaultdict(list)
         for name in holders:
             secrets = list(self._urls_below(f"{SECRETS}{name}/"))
-            grants = [each.grant for each in secrets if each.secrets_id.startswith(urls.GIVEN)]
+            grants = [each.grant for each in secrets if self._is_valid_grant(each)]
             for each in secrets:
                 if each.grant in grants and each.after != each.before:
                     outdated[name, each.secrets_id].append(each)
         return outdated
+
+    def _is_valid_grant(self, secret: _Secret) -> bool:
+        """Before cluster version 8, an interrupted command could store a password that PostgreSQL
+        never got. So a given URL gets another password only during a change."""
+        is_changing = secret.before.user in self._stored.databases[secret.source].new_passwords
+        is_current = secret.before.password == secret.after.password
+        return secret.secrets_id.startswith(urls.GIVEN) and (is_current or is_changing)
 
     def _urls_below(self, prefix: str) -> Iterator[_Secret]:
         for item, content in self._opened(items(self._read, prefix)):

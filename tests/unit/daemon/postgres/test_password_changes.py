@@ -149,6 +149,18 @@ def test_the_command_sets_the_password_for_servers_of_0_6(monkeypatch, version):
     assert site.admits(url_of(site))
 
 
+def test_an_upgrade_spreads_no_password_that_an_interrupted_command_has_only_stored(monkeypatch):
+    site = shop(monkeypatch, is_old=True)
+    site.daemon.node.cluster_version = lambda: 7
+    site.ask("postgres.user", name="db", database="shop", is_new=True)
+    site.daemon.node.cluster_version = lambda: NEWEST
+    site.is_old = False
+    site.run(10.0)
+    assert site.admits(url_of(site))
+    site.add("db shop --for web")
+    assert all(site.admits(url_of(site, name)) for name in ("web", "mailer"))
+
+
 def test_nothing_new_is_stored_before_the_cluster_has_the_version(site):
     site.daemon.node.cluster_version = lambda: 7
     site.is_old = True
