@@ -205,6 +205,7 @@ class ProgramsDaemon:
                 name=name,
                 address=Address(f"10.0.0.{number}", 7411),
                 state=MemberState.FAILED if node in self.down else MemberState.ALIVE,
+                since=0.0,
                 meta=NodeMeta(tags=tags),
             )
             for number, (node, name, tags) in enumerate([*hosts, *others])

@@ -71,8 +71,9 @@ def endpoints_of(program: Program, addresses: Mapping[str, str]) -> Endpoints:
 
 
 def member_addresses(members: Iterable[MemberView]) -> dict[str, str]:
-    """The members' IP addresses by name. A reinstalled host has a failed twin, which yields."""
-    ranked = sorted(members, key=lambda each: each.state is MemberState.ALIVE)
+    """The members' IP addresses by name. A reinstalled host has a failed twin, which yields, also
+    while the host itself is suspected or down."""
+    ranked = sorted(members, key=lambda x: (-min(x.state, MemberState.FAILED), x.since))
     return {x.name: x.address.host for x in ranked if x.state is not MemberState.LEFT}
 
 

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
 
 from muster.control.requests import Caller
+from muster_protocol.base.wire.membership import MemberState
 from muster_protocol.errors import Refused
 from muster_protocol.programs.members import changed_members
 from muster_protocol.programs.postgres.urls import Url, parse_url
 from muster_protocol.programs.records import Program, Task
 from muster_protocol.store.versions import NEWEST
+from muster_protocol.types import Address
 from testkit.database_site import DatabaseSite, Killed
 
 URL = "database-url"
@@ -276,6 +279,18 @@ def test_a_leader_that_lacks_a_member_keeps_its_address(site):
     site.daemon.node.members = lambda: members[:2]
     site.run(6.0)
     assert site.hosts.secrets("web")[URL] == first
+
+
+@pytest.mark.parametrize("state", [MemberState.SUSPECT, MemberState.FAILED, MemberState.STOPPED])
+def test_the_former_address_of_a_reinstalled_host_restarts_nothing(site, state):
+    first = url_of(site)
+    *others, host = site.daemon.members()
+    former = {"id": "f" * 16, "address": Address("10.0.9.9", 7411), "state": MemberState.FAILED}
+    twin = SimpleNamespace(**vars(host) | former)
+    host.state, host.since = state, twin.since + 1
+    site.daemon.node.members = lambda: [*others, host, twin]
+    site.run(10.0)
+    assert url_of(site) == first
 
 
 def test_a_url_keeps_its_form_until_add_is_repeated(site):
