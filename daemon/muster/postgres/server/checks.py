@@ -72,11 +72,13 @@ class Checks:
 
     def run(self, check: m.Check) -> m.Checked:
         ports = {host: self._closed_port(address) for host, address in check.peers.items()}
-        return m.Checked(
-            closed_ports={host: port for host, port in ports.items() if port},
-            admission=self.admission(),
-            replication=self._replication(check) if check.source else None,
-        )
+        try:
+            admission = self.admission()
+            replication = self._replication(check) if check.source else None
+        except OSError as error:  # a clone deletes the files meanwhile, or the disk fails
+            admission, replication = m.Admission(outcome="down", error=str(error)), None
+        closed = {host: port for host, port in ports.items() if port}
+        return m.Checked(closed_ports=closed, admission=admission, replication=replication)
 
     def _closed_port(self, address: str) -> int:
         """If only Patroni's is blocked, all seems well until a switchover or the failsafe mode

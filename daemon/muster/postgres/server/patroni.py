@@ -105,7 +105,7 @@ def postgres_processes(place: Place) -> list[psutil.Process]:
 def is_ready(place: Place) -> bool:
     """Whether PostgreSQL should accept clients, by its own files."""
     try:
-        says_so = (place.data / "postmaster.pid").read_text().split()[-1:] == ["ready"]
+        says_so = (place.data / "postmaster.pid").read_bytes().split()[-1:] == [b"ready"]
     except FileNotFoundError:
         return False
     return says_so and bool(postgres_processes(place))

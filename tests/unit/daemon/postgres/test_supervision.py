@@ -92,6 +92,21 @@ def test_a_blocked_port_and_the_error_of_a_stopped_server_are_found(place: Place
     assert found.admission == m.Admission(outcome="down", error="no memory")
 
 
+@pytest.mark.parametrize("name", ["postmaster.pid", MARKER])
+def test_a_file_that_cannot_be_read_is_the_result_of_a_check(place: Place, name: str) -> None:
+    """An exception would end the supervisor, and the server with it."""
+    (place.data / name).unlink(missing_ok=True)
+    (place.data / name).mkdir()
+    checking = checks.Checks(place, Mock(is_copying=False), Mock(), "127.0.0.1", "")
+    found = checking.run(m.Check(peers={})).admission
+    assert (found.outcome, name in found.error) == ("down", True)
+
+
+def test_a_damaged_pid_file_shows_no_ready_server(place: Place) -> None:
+    (place.data / "postmaster.pid").write_bytes(b"\xff")
+    assert not patroni.is_ready(place)
+
+
 @pytest.mark.usefixtures("postmaster")
 def test_a_postmaster_that_accepts_nobody_hangs(place: Place, monkeypatch) -> None:
     """The second check finds its backlog full."""
