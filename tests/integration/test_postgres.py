@@ -14,13 +14,15 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import psutil
 import pytest
 
 from hostkit.network import can_make_namespaces, lan, nodes_on
 from muster.node.commands.local_cluster import LocalCluster, ask, wait_for
-from muster.postgres.server import config, copies
+from muster.postgres import scram
+from muster.postgres.server import config, copies, passwords, repairs
 from muster.postgres.server.place import PSQL, Place, run_tool
 
 pytestmark = [
@@ -386,6 +388,26 @@ def test_a_clone_confirms_no_commit_and_a_standby_gives_no_backup(tmp_path: Path
             assert b"no longer" in subprocess.run([*tool, "backup"], capture_output=True).stderr
         finally:
             run_tool(*pg_ctl, "stop", "--mode=immediate")
+
+
+@pytest.mark.usefixtures("place")
+def test_no_log_and_no_statistics_get_the_hash_of_a_password(tmp_path: Path) -> None:
+    pg_ctl = *AS_POSTGRES, "pg_ctl", "-l", tmp_path / "log"
+    run_tool(*AS_POSTGRES, "initdb", "--no-sync")
+    (tmp_path / "data/postgresql.auto.conf").write_text(
+        f"listen_addresses=''\nunix_socket_directories='{tmp_path}'\nfsync=off\n"
+        "log_min_duration_statement=0\nshared_preload_libraries=pg_stat_statements\n"
+    )
+    run_tool(*pg_ctl, "start")
+    try:
+        run_tool(*PSQL, text="CREATE ROLE shop; CREATE EXTENSION pg_stat_statements")
+        repairs.set_passwords({"postgres": "1", "replicator": "2"})
+        passwords.set_new_passwords(Mock(), "db", {"shop": scram.verifier("3", bytes(16))})
+        assert run_tool(*PSQL, text="SELECT count(rolpassword) FROM pg_authid") == "3\n"
+        assert "SCRAM" not in run_tool(*PSQL, text="SELECT query FROM pg_stat_statements")
+    finally:
+        run_tool(*pg_ctl, "stop", "--mode=immediate")
+    assert "SCRAM" not in (tmp_path / "log").read_text()
 
 
 def test_a_standby_gives_up_a_connection_whose_packets_are_lost(tmp_path: Path) -> None:

@@ -179,10 +179,8 @@ class DatabaseSite:
         if self.is_old or report.role != "primary" or not verifiers:
             return
 
-        def run_tool(*_argv, text, timeout_s):
-            self._step("primary", self._psql, name, text)
-
-        self._patch(passwords, "run_tool", run_tool)
+        run_sql = functools.partial(self._step, "primary", self._psql, name)
+        self._patch(passwords, "run_sql", run_sql)
         client = SimpleNamespace(call=functools.partial(self._step, "primary", ask))
         try:
             passwords.set_new_passwords(client, name, verifiers)

@@ -6,17 +6,10 @@ from collections.abc import Mapping
 from typing import Final
 
 from muster.client.blocking import Client
-from muster.postgres.server.place import PSQL, run_tool
-
-COMMIT_TIMEOUT_S: Final = 5.0
-"""The server does not report meanwhile."""
+from muster.postgres.server.repairs import run_sql
 
 BEGIN: Final = """
-SET log_statement = none;
-SET log_min_error_statement = panic;
-SET default_transaction_read_only = off;
 SET synchronous_commit = on;
-SET lock_timeout = '2s';
 BEGIN;
 LOCK pg_authid IN SHARE ROW EXCLUSIVE MODE;
 """
@@ -34,5 +27,5 @@ def set_new_passwords(client: Client, name: str, verifiers: Mapping[str, str]) -
     """`name`: that of the database. This confirms only what a standby has, too, so a failover
     cannot undo it. Errors: MusterError, OSError."""
     changes = (SET_VERIFIER.format(user=x, verifier=each) for x, each in verifiers.items())
-    run_tool(*PSQL, text=f"{BEGIN}{''.join(changes)}COMMIT;", timeout_s=COMMIT_TIMEOUT_S)
+    run_sql(f"{BEGIN}{''.join(changes)}COMMIT;")
     client.call("patroni.confirm", name=name, verifiers=verifiers)

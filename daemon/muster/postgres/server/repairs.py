@@ -11,13 +11,16 @@ from muster.postgres.server.place import PSQL, REPLY_TIMEOUT_S, run_tool
 
 SESSION: Final = {
     "PGAPPNAME": "muster",
-    "PGOPTIONS": "-c search_path=pg_catalog -c log_statement=none -c lock_timeout=2s "
-    "-c default_transaction_read_only=off -c synchronous_commit=local",
+    "PGOPTIONS": "-c search_path=pg_catalog -c lock_timeout=2s "
+    "-c default_transaction_read_only=off -c synchronous_commit=local "
+    "-c log_statement=none -c log_min_error_statement=panic -c log_min_duration_statement=-1 "
+    "-c log_min_duration_sample=-1 -c log_transaction_sample_rate=0 "
+    "-c pg_stat_statements.track_utility=off -c pgaudit.log=none",
 }
-"""A repair must not wait for a standby, which may be unable to connect without it."""
+"""A repair must not wait for a standby, which may be unable to connect without it. No log and no
+statistics may get the hash of a password."""
 
 SET_PASSWORDS: Final = """
-SET log_min_error_statement = panic;
 SELECT 'CREATE ROLE replicator' WHERE to_regrole('replicator') IS NULL \\gexec
 ALTER ROLE postgres PASSWORD '{postgres}';
 ALTER ROLE replicator LOGIN REPLICATION PASSWORD '{replicator}' VALID UNTIL 'infinity';
