@@ -21,6 +21,7 @@ from muster.scheduler.commands.declaring import declared, from_table
 from muster.scheduler.commands.export_tables import mismatch, table_of
 from muster_protocol.control.bases import DoneResult
 from muster_protocol.control.postgres import SQL_NAME, DatabaseRow
+from muster_protocol.control.verdicts import is_new
 from muster_protocol.errors import UsageError
 from muster_protocol.programs.plans import basis_of
 from muster_protocol.programs.records import NAME, Program
@@ -154,11 +155,14 @@ def _await_restarts(context: Context, names: list[str], before: dict[str, Progra
     ]
     for start in starts:
         context.terminal.note(f"{start.name} restarts with the secret")
-    if starts:
-        verdicts.until_all_over(context, starts)
+    rows = verdicts.until_all_over(context, starts).programs if starts else []
+    unfinished = [row.name for row in rows for x in row.copies if x.node and not is_new(row, x)]
     for start in starts:
         for line in str(start.error or "").splitlines():
             context.terminal.note(line)
+        if start.error and (name := start.name) in unfinished:
+            fix = f"until you deploy {name} again, or run muster rollback {name}"
+            context.terminal.note(f"after a new password, its earlier version cannot connect {fix}")
 
 
 def _show_without_password(context: Context, row: DatabaseRow, database: str) -> int:

@@ -138,6 +138,16 @@ def test_a_program_that_fails_after_its_restart_is_only_a_warning(site):
     assert "exit code 1" in site.add(CHANGE).stderr
 
 
+def test_the_command_names_the_instances_that_a_paused_rollout_keeps_from_restarting(site):
+    for command in ("serve", "3"), ("exit", "1", "1"):
+        site.put("web", release(*command, replicas=3, on_failure="pause"))
+        site.run(30.0)
+    assert "cannot connect until you deploy web again" in site.add(CHANGE).stderr
+    site.ask("programs.rollback", name="web")
+    site.run(60.0)
+    assert [site.admits(each[URL]) for each in site.running("web")] == [True] * 3
+
+
 @pytest.mark.parametrize("version", [7, NEWEST])
 def test_the_command_sets_the_password_for_servers_of_0_6(monkeypatch, version):
     site = shop(monkeypatch, is_old=True)
