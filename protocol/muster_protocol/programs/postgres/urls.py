@@ -19,7 +19,10 @@ GIVEN: Final = ".given"
 suffix: those that it got before another database took their place."""
 
 FINDS_PRIMARY: Final = "&target_session_attrs=read-write&connect_timeout=3"
-_URL: Final = re.compile(rf"postgresql://(\w+):(\w+)@([^/]*)/\1\?sslmode=require({FINDS_PRIMARY})?")
+_URL: Final = re.compile(
+    rf"postgresql://(\w+):([0-9a-f]{{32}})@([^/]*)/\1\?sslmode=require({FINDS_PRIMARY})?"
+)
+"""A URL with another kind of password is the operator's, and must not pass for an old one."""
 
 
 class Credentials(msgspec.Struct, frozen=True):

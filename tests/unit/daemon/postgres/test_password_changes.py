@@ -244,6 +244,12 @@ def test_a_stolen_url_does_not_bring_the_next_password(site):
         assert site.hosts.secrets(name)[secret] == old
 
 
+def test_a_password_that_the_operator_has_chosen_stays(site):
+    own = replace(parse_url(url_of(site)), password="correct_horse").text().encode()
+    site.put("web", release(), secrets={URL: own})
+    assert site.hosts.secrets("web")[URL] == own
+
+
 def test_the_url_of_a_removed_database_does_not_pass_to_its_successor(site):
     old = url_of(site)
     site.ask("programs.remove", name="db")
@@ -316,9 +322,10 @@ def test_a_url_keeps_its_form_until_add_is_repeated(site):
 
 
 def test_only_urls_as_muster_writes_them_are_recognized():
-    of_0_6 = b"postgresql://shop:0f@[2001:db8::1]:5432,10.0.0.2:5432/shop?sslmode=require"
+    of_0_6 = b"postgresql://shop:" + b"0f" * 16
+    of_0_6 += b"@[2001:db8::1]:5432,10.0.0.2:5432/shop?sslmode=require"
     of_0_6 += b"&target_session_attrs=read-write&connect_timeout=3"
-    url = Url("shop", "0f", ("[2001:db8::1]:5432", "10.0.0.2:5432"), is_list=True)
+    url = Url("shop", "0f" * 16, ("[2001:db8::1]:5432", "10.0.0.2:5432"), is_list=True)
     assert (parse_url(of_0_6), url.text().encode()) == (url, of_0_6)
     for other in (of_0_6 + b"0", of_0_6.replace(b"/shop?", b"/blog?"), b"\xff", b""):
         assert parse_url(other) is None
