@@ -45,12 +45,16 @@ role's setting `muster.connection_limit` repeats the limit that muster has given
 that setting, or with another limit, is the operator's."""
 
 SET_LIMITS: Final = f"""
-SET search_path = pg_catalog;
+BEGIN;
+SET LOCAL search_path = pg_catalog;
+LOCK pg_authid IN SHARE ROW EXCLUSIVE MODE;
 SELECT format(
     'ALTER ROLE %1$I CONNECTION LIMIT %2$s; ALTER ROLE %1$I SET muster.connection_limit = %2$s',
     rolname, wanted
 ) FROM {LIMITS} WHERE present <> wanted \\gexec
+COMMIT;
 """  # noqa: S608 (constants)
+"""`muster postgres add` runs this, too. Without the lock, one of two runs at once would fail."""
 
 RENEW_SLOT: Final = """
 SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots
