@@ -123,8 +123,9 @@ def run_tool(
 
 def last_error(output: str) -> str:
     """The last fatal error in a log of PostgreSQL or in a message of psql, or "". It is only shown,
-    because its words depend on the version and the language."""
-    found = re.findall(r"\b(?:FATAL|PANIC): +(.*)", output)
+    because its words depend on the version and the language. Clients that arrive during a start
+    get an error, too, which would hide the reason why that start fails."""
+    found = re.findall(r"\b(?:FATAL|PANIC): +(?! |the database system is )(.*)", output)
     return found[-1].strip()[:ERROR_LENGTH_MAX] if found else ""
 
 

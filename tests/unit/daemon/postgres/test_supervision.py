@@ -154,6 +154,7 @@ def test_no_server_outlives_a_patroni_that_hangs(how, place, postmaster, monkeyp
     [
         ("[1] FATAL:  first\n[2] PANIC:  second\n[3] LOG:  third\n", "second"),
         ('psql failed: connection to "db" failed: FATAL: too many clients', "too many clients"),
+        ("[1] FATAL:  no WAL\n[2] FATAL:  the database system is starting up", "no WAL"),
         ("INFO: no action", ""),
     ],
 )
