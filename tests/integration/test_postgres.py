@@ -195,6 +195,10 @@ def test_a_database_repairs_or_reports_what_patroni_overlooks(hosts: LocalCluste
     def await_problem(text: str) -> None:
         wait_for(lambda: any(text in each for each in status()["problems"]), 90, f"no {text!r}")
 
+    def is_locked_out(host: str) -> bool:
+        (server,) = (each for each in status()["servers"] if each["node"] == host)
+        return server["role"] == "starting" and "oops" in server["note"]
+
     def await_standbys() -> None:
         count = "SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming'"
         wait_for(lambda: not status()["problems"] and sql(count) == "2", 120, "they do not stream")
@@ -239,6 +243,13 @@ def test_a_database_repairs_or_reports_what_patroni_overlooks(hosts: LocalCluste
     wait_for(lambda: "typo" in (data / "postgresql.conf").read_text(), 60, "it is not written")
     os.kill(int((data / "postmaster.pid").read_text().split()[0]), signal.SIGINT)
     await_problem('could not access file "typo"')
+    # With the next mistake, it starts but admits nobody, so Patroni would apply no correction.
+    # The primary refuses new sessions then, too, but patronictl needs none.
+    edit = "postgres ctl db -- edit-config --force --pg session_preload_libraries="
+    muster(f"{edit}oops --pg shared_preload_libraries=null")
+    wait_for(lambda: is_locked_out(hung), 90, "it has not started with the second mistake")
+    muster(f"{edit}null")
+    await_standbys()
     assert "needs a new clone" not in muster("logs db -n 100000")
 
 

@@ -206,6 +206,16 @@ class Incidents:
             report = self._world.reports.get(server.host.name)
             yield from self._throughout(1, lambda: report and not report.fault, "it is recovering")
 
+    def failing_sessions(self) -> Waits:
+        server = self._any
+        self._world.configure(fails_sessions=True)
+        yield 5
+        server.host.end_postgres()
+        yield from self._reports(server, "bad library")
+        yield self._rng.uniform(0, 80)
+        self._world.configure()
+        yield from self._within(20, lambda: not server.host.is_locked, "it takes the correction")
+
     def lost_slot(self) -> Waits:
         self._primary.host.slots.discard(self._third.host.name)
         if self._rng.random() < 0.5:
@@ -238,12 +248,12 @@ class Incidents:
         host = server.host
         was_primary = host.is_primary
         if is_paused := self._rng.random() < 0.2:
-            world.pause(is_paused=True)
+            world.configure(is_paused=True)
         host.hangs = host.state == "ready"
         if is_paused:
             yield from self._reports(server, "it hangs")
             yield from self._throughout(40, lambda: host.hangs, "a paused server is left alone")
-            world.pause(is_paused=False)
+            world.configure()
         yield from self._within(35, lambda: not host.hangs, "the server is killed")
         yield from self._commits_within(16)
         yield from self._throughout(1, lambda: not (was_primary and host.is_primary), "it yields")
@@ -278,6 +288,7 @@ INCIDENTS: Final[dict[str, tuple[float, Callable[[Incidents], Waits]]]] = {
         (2, Incidents.changed_password),
         (1, Incidents.rejected_login),
         (2, Incidents.mistyped_setting),
+        (1, Incidents.failing_sessions),
         (1, Incidents.lost_slot),
         (1, Incidents.last_standby_is_stuck),
         (0.3, Incidents.incurable_standby),

@@ -2,7 +2,8 @@
 
 It promotes any server that the key `sync` names, however old its data are. It forgets its
 synchronous standby at each promotion, also after a crash, and needs some loops to choose one. It
-keeps a lost slot, and it takes a hung postmaster for a running one.
+keeps a lost slot, and it takes a hung postmaster for a running one. Without a session, it applies
+no settings, but keeps the leader key.
 """
 
 from __future__ import annotations
@@ -51,7 +52,8 @@ class Patroni:
         host = self._host
         world = self._world
         generation = GENERATION if host.data else ""
-        if host.state != "ready" or self.hangs or not (self.is_alive and self.has_keys):
+        is_working = self.is_alive and self.has_keys and not self.hangs
+        if host.state != "ready" or host.is_locked or not is_working:
             return Report(role="starting", generation=generation, note=host.state)
         promotable = listing.promotable
         standbys: dict[str, Standby] = {
@@ -149,7 +151,7 @@ class Patroni:
             world.put("leader", host.name)
         if host.state == "down":
             self._start_postgres(leads=leader == host.name)
-        elif host.state != "ready":
+        elif host.state != "ready" or host.is_locked:
             return
         elif host.is_primary and leader not in (None, host.name):
             host.end_postgres()
@@ -177,6 +179,7 @@ class Patroni:
         else:
             host.state, host.until = "recovering", world.now + host.recovery_s
             host.recovery_s = 1.0
+            host.is_locked = world.fails_sessions
 
     def _promote(self) -> None:
         world = self._world

@@ -283,6 +283,8 @@ class Server:
             return m.Admission(outcome="starting")
         if host.hangs:
             return m.Admission(outcome="hangs", error="it hangs")
+        if host.is_locked:
+            return m.Admission(outcome="refuses-all", error="bad library")
         return m.Admission(
             outcome="refuses-all" if host.is_full else "admits",
             error="too many clients" if host.is_full else "",

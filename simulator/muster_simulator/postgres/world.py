@@ -54,6 +54,8 @@ class Host:
     """Since when its daemon does not answer."""
     hangs: bool = False
     is_full: bool = False
+    is_locked: bool = False
+    """It has started with a setting that fails each session, also Patroni's."""
     has_bad_setting: bool = False
     is_rejected: bool = False
     """The primary refuses its replication login, for a reason that muster cannot repair."""
@@ -74,7 +76,7 @@ class Host:
     def end_postgres(self) -> None:
         self.was_killed_in_shutdown |= self.state == "stopping"
         self.state = "down"
-        self.is_primary = self.is_streaming = self.hangs = self.is_full = False
+        self.is_primary = self.is_streaming = self.hangs = self.is_full = self.is_locked = False
 
 
 class World:
@@ -93,7 +95,7 @@ class World:
         self.timeline = 1
         self.confirmed = 0
         self.is_idle = is_idle
-        self.is_paused = False
+        self.is_paused = self.fails_sessions = False
         self.replicator_works = self.superuser_works = self.are_limits_right = False
         self._events: list[tuple[float, int, Callable[[], None]]] = []
         self._numbers = itertools.count()
@@ -125,9 +127,11 @@ class World:
         self.sync = leader, standby
         self.keys["sync"] = json.dumps({"leader": leader, "sync_standby": standby})
 
-    def pause(self, *, is_paused: bool) -> None:
+    def configure(self, *, is_paused: bool = False, fails_sessions: bool = False) -> None:
         self.is_paused = is_paused
-        self.keys[CONFIG_KEY] = json.dumps({"ttl": TTL_S, "pause": is_paused})
+        self.fails_sessions = fails_sessions
+        settings = {"ttl": TTL_S, "pause": is_paused, "typo": fails_sessions}
+        self.keys[CONFIG_KEY] = json.dumps(settings)
 
     @property
     def primary(self) -> Host | None:

@@ -30,6 +30,11 @@ class Listing(msgspec.Struct, frozen=True):
         return self.values.get("leader", "")
 
     @property
+    def settings(self) -> str:
+        """The text that `patronictl edit-config` changes."""
+        return self.values.get(CONFIG_KEY, "")
+
+    @property
     def is_paused(self) -> bool:
         return bool(self.content(CONFIG_KEY).get("pause"))
 

@@ -46,6 +46,10 @@ class Health:
         return 0.0 if self._hangs else CHECK_INTERVAL_S
 
     @property
+    def refuses_all(self) -> bool:
+        return self._refusals >= FAILURES_MIN and self._admission.outcome == "refuses-all"
+
+    @property
     def is_silent(self) -> bool:
         return self._hangs >= FAILURES_MIN
 

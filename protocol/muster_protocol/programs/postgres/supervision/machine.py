@@ -11,7 +11,8 @@ reports, and takes the steps that the reply calls for. It adds what Patroni lack
 4. A server whose postmaster hangs is killed (`health`), and a standby that cannot catch up is
    cloned again (`standstill`). Both happen only right after a reply of the daemon, because they
    rest on what the other servers report, and never while Patroni is paused.
-5. Every other fault goes into the report, in PostgreSQL's words.
+5. Patroni applies no settings to a server that it cannot enter, so that one is restarted for them.
+6. Every other fault goes into the report, in PostgreSQL's words.
 """
 
 from __future__ import annotations
@@ -61,6 +62,8 @@ class SupervisorMachine:
         self._started_with = "", ""
         """The generation and the host's address."""
         self._is_old_copy = False
+        self._settings = ""
+        """Patroni's configuration, as of the last moment at which it could apply it."""
         self._stamp_at = -math.inf
         self._has_set_passwords = False
         """Since the last promotion. A dump may have changed a password that `pg_rewind` needs."""
@@ -185,6 +188,8 @@ class SupervisorMachine:
 
     def _on_observed(self, seen: m.Observed, now: float) -> None:
         self._seen = seen
+        if seen.report.is_serving:
+            self._settings = seen.listing.settings
         is_primary = seen.report.role == "primary" and self._watchdog.may_serve
         if is_primary:
             self._effects.append(m.HoldAddress(True))
@@ -217,10 +222,19 @@ class SupervisorMachine:
             text = "Patroni stops, because of a restore, a recovery or a new address of this host"
             self._effects.append(m.Log(text))
             self._stop_server(now, by=now + STOP_TIMEOUT_S)
+        elif self._is_locked_out() and self._seen.listing.settings != self._settings:
+            self._effects.append(m.Log("the server admits nobody, so it restarts for new settings"))
+            self._stop_server(now, by=now + STOP_TIMEOUT_S)
         else:
             if self._seen.report.role == "primary" and (verifiers := passwords_to_set(database)):
                 self._rounds.add(m.ChangePasswords(verifiers))
             self._supervise(orders, now)
+
+    def _is_locked_out(self) -> bool:
+        """Whether a setting such as `session_preload_libraries` keeps Patroni out, too."""
+        seen = self._seen
+        is_trying = bool(seen.patroni_version) and not seen.listing.is_paused
+        return is_trying and self._health.refuses_all and not seen.report.is_serving
 
     def _on_prepared(self, prepared: m.Prepared) -> None:
         """Old data may only catch up, so they wait until Patroni has ceased to rely on them."""
@@ -230,6 +244,7 @@ class SupervisorMachine:
         has_other_leader = listing.leader not in ("", self._node)
         is_dispensable = has_other_leader and self._node.lower() not in listing.promotable
         self._is_old_copy = is_old and not is_dispensable
+        self._settings = listing.settings
         if self._is_old_copy:
             self._rounds.log_once(OLD_COPY)
         elif not self._orders.database.source:  # the store knows that the founder has its data
