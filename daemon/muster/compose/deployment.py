@@ -40,7 +40,9 @@ def prepared(args: argparse.Namespace, context: Context) -> tuple[dict[str, Any]
     if not os.path.isfile(args.file):
         raise UsageError(f"{args.file}: a compose file cannot come from a pipe: save it first")
     report = Report()
-    listed = functools.cache(lambda: call_with_retry(context, context.client.programs.list))
+    listed = functools.cache(
+        lambda: call_with_retry(context, context.client.programs.list, is_stored=False)
+    )
 
     def stored() -> Program | None:
         return next((row.program for row in listed().programs if row.name == project.name), None)

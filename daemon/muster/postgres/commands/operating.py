@@ -13,7 +13,10 @@ from muster_protocol.control.postgres import DatabaseRow, DatabasesResult
 
 
 def status(args: argparse.Namespace, context: Context) -> int:
-    result = servers.databases(context, args.name or "")
+    if args.timeout is None:  # it outlasts an election, and a restart of the daemon
+        result = servers.databases(context, args.name or "")
+    else:
+        result = context.client.call("postgres.list", name=args.name or "")
     context.show(result, _view)
     return Exit.OK if all(map(_is_usable, result.databases)) else Exit.FAILED
 

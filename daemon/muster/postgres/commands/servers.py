@@ -29,7 +29,7 @@ def databases(context: Context, name: str = "") -> DatabasesResult:
         result: DatabasesResult = context.client.call("postgres.list", name=name)
         return result
 
-    return waiting.call_with_retry(context, request, name)
+    return waiting.call_with_retry(context, request, name, is_stored=False)
 
 
 def database(context: Context, name: str) -> DatabaseRow:

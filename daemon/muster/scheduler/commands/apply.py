@@ -258,7 +258,7 @@ def _check_plan(
     from muster.scheduler.commands.waiting import call_with_retry
     from muster_protocol.programs.plans import basis_of
 
-    listed = call_with_retry(context, context.client.programs.list).programs
+    listed = call_with_retry(context, context.client.programs.list, is_stored=False).programs
     present = {row.name: row.program for row in listed}
     for fields in wanted:
         if fields["expected"] != basis_of(present.get(fields["name"])):

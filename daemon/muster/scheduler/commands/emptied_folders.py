@@ -25,7 +25,7 @@ from muster_protocol.programs.records import Task
 def earlier_tasks(context: Context, name: str) -> list[Task]:
     """Those in the history of a program, the newest first."""
     try:
-        history = call_with_retry(context, context.client.programs.history, name)
+        history = call_with_retry(context, context.client.programs.history, name, is_stored=False)
     except Unsupported:  # an older daemon keeps none
         return []
     return [each.program.task for each in reversed(history.declarations)]

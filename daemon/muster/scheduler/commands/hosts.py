@@ -383,7 +383,7 @@ def _await_trials(context: Context, host: str) -> None:
     from muster.scheduler.commands.volume_status import data_of
     from muster.scheduler.commands.waiting import NotDone, call_with_retry
 
-    listed = call_with_retry(context, context.client.programs.list)
+    listed = call_with_retry(context, context.client.programs.list, is_stored=False)
     wanted = [row.name for row in listed.programs if row.program and row.program.is_wanted]
     starts = [
         Start(row.name)

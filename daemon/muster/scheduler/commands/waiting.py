@@ -156,10 +156,15 @@ def sleep(_result: ProgramsResult | None) -> None:
 
 
 def call_with_retry(
-    context: Context, query: Callable[[str], R], name: str = "", *, reporter: Reporter | None = None
+    context: Context,
+    query: Callable[[str], R],
+    name: str = "",
+    *,
+    reporter: Reporter | None = None,
+    is_stored: bool = True,
 ) -> R:
-    """Return `query(name)`, after a change has been stored. It outlasts an election, and a
-    restart of the daemon. Errors: as `Client.call`."""
+    """Return `query(name)`. It outlasts an election, and a restart of the daemon. `is_stored`: the
+    command has stored a change, which a failure must mention. Errors: as `Client.call`."""
     reporter = reporter or Reporter(context)
     began = now()
     while True:
@@ -168,16 +173,16 @@ def call_with_retry(
         except (NotQuorate, TimedOut):
             if now() - began > LEADER_TIMEOUT_S:
                 reporter.clear()
-                context.terminal.note(f"the change is stored, but no leader answers: {OPEN}")
+                if is_stored:
+                    context.terminal.note(f"the change is stored, but no leader answers: {OPEN}")
                 raise
             awaited = NO_LEADER
         except (Unreachable, Forbidden) as error:  # Forbidden: the token may have expired since
             if isinstance(error, SocketForbidden | Forbidden) or now() - began > DAEMON_TIMEOUT_S:
                 reporter.clear()
-                command = f"muster ps {name}".rstrip()
-                context.terminal.note(
-                    f"the change is stored, and goes on: {command} on any host shows the outcome"
-                )
+                where = f"muster ps {name}".rstrip() + " on any host shows the outcome"
+                if is_stored:
+                    context.terminal.note(f"the change is stored, and goes on: {where}")
                 raise
             awaited = NO_HOST if context.target.is_remote else NO_DAEMON
         reporter.show([awaited], now=now())

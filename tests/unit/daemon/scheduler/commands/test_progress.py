@@ -264,6 +264,18 @@ def test_a_lost_quorum_leaves_the_outcome_open(
     assert "the change is stored, but no leader answers: the outcome is open" in outcome.stderr
 
 
+@pytest.mark.parametrize("options", [(), ("--timeout", "3")])
+def test_a_status_without_a_quorum_claims_no_change(
+    at: Muster, daemon: FakeDaemon, clock: SimpleNamespace, options: tuple[str, ...]
+) -> None:
+    clock.step_s = 20.0
+    daemon.answers("postgres.list", NO_QUORUM)
+    began = clock.now
+    outcome = at("postgres", "status", *options)
+    assert (outcome.code, "stored" in outcome.stderr) == (4, False)
+    assert (clock.now > began) == (not options)
+
+
 # --- moves and drains -----------------------------------------------------------------------------
 
 
