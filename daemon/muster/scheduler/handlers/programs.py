@@ -508,9 +508,9 @@ class ProgramHandlers(LeaderHandlers):
         node = resolve_member(self._node.members(), params.node)
         self._audit.command(caller, "undrain", {"node": node})
         records = StoredRecords(self._node)
-        if features.CHECKED_DRAINS.in_cluster(self._node.cluster_version()):
-            await records.write(UNDONE_DRAINS + node, None)
-        if not await records.write(DRAINS + node, None):
+        may_be_undone = features.CHECKED_DRAINS.in_cluster(self._node.cluster_version())
+        was_undone = may_be_undone and await records.write(UNDONE_DRAINS + node, None)
+        if not (await records.write(DRAINS + node, None) or was_undone):
             return DoneResult(message=f"{params.node} was not drained")
         return DoneResult(message=f"{params.node} takes programs again")
 
