@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from muster_protocol.health.problems import Problem
@@ -83,6 +83,20 @@ def _may_recover_without(overview: Overview, name: str, names: Names, host: str)
     return program is not None and len(available.intersection(program.on) - {host}) >= 2
 
 
+def why_no_new_password(overview: Overview, holders: Collection[str]) -> str:
+    """The instances that a failed rollout has left on an earlier version cannot restart, so they
+    would keep the revoked password. `holders`: the programs that have it."""
+    for each in overview.instances:
+        rollout = overview.rollouts.get(each.name)
+        program = overview.programs.get(each.name)
+        if each.name not in holders or not (each.epoch and program and rollout):
+            continue
+        if rollout.state == "failed" and each.allocation.version != program.version:
+            reason = f"{each.name} still runs an earlier version, which would keep the old password"
+            return f"{reason}: first run muster rollback {each.name}, or deploy one that works"
+    return ""
+
+
 def why_not_start(stored: StoredPrograms, program: Program) -> Reason:
     """In a restored cluster, a program would fail and give up while its database is unpacked."""
     if not stored.restoring or is_database(program) or is_database_address(program):
@@ -110,7 +124,8 @@ def why_not_restart(decision: Decision, instance: InstanceKey, program: Program)
     is_early = any(running[each].record.version != program.version for each in standbys)
     if host == primary_of(reports) and is_early:
         return "the primary restarts after its standbys"
-    return why_needed(name, reports, host)
+    reason = why_needed(name, reports, host)
+    return reason and reason + _first_fault(reports)
 
 
 def database_problems(
@@ -136,6 +151,10 @@ def _of_late_standbys(
     if set(late) <= set(drained):
         return "standby", Severity.INFO, f"{subject} is drained", f"muster undrain {host}"
     report = reports.get(host)
+    if report is not None and report.fault == "cannot-start":
+        clone = f"muster postgres ctl {name} -- reinit {name} {host}"
+        fix = f"{_edit_config(name)}; if its data are damaged: {clone}"
+        return "standby", Severity.WARNING, f"{subject} cannot start: {report.note}", fix
     if report is not None and not report.is_serving:
         return "standby", Severity.WARNING, f"{subject} is not ready: {report.note}", logs
     if report is not None and report.fault == "cannot-stream":
@@ -143,6 +162,10 @@ def _of_late_standbys(
         return "standby", Severity.WARNING, text, logs
     fix = f"{logs}; if that host is gone: muster postgres replace {name} {host} NEW"
     return "standby", Severity.WARNING, f"{subject} is {'behind' if report else 'down'}", fix
+
+
+def _edit_config(name: str) -> str:
+    return f"change a setting with muster postgres ctl {name} -- edit-config"
 
 
 def _first_fault(reports: Mapping[str, Report]) -> str:
@@ -154,7 +177,7 @@ def _first_fault(reports: Mapping[str, Report]) -> str:
 def _of_refusal(name: str, host: str, report: Report, *, is_outage: bool) -> Finding:
     whose = "an application's" if report.fault == "refuses-one" else "new"
     text = f"the database {name} refuses {whose} connections on {host}: {report.note}"
-    fix = f"muster logs {name}; if it is full, shrink the clients' pools or raise max_connections"
+    fix = f"end idle sessions if it is full; {_edit_config(name)}"
     if is_outage:
         return NO_COMMITS, Severity.ERROR, text, fix
     return "database-clients", Severity.WARNING, text, fix

@@ -67,7 +67,11 @@ def _create_arguments(parser: Parser) -> None:
         "allow": ("NETWORK", "also accept clients from here (repeatable)", {"action": "append"}),
         "port": ("PORT", "port of PostgreSQL (default: 5432)", {"type": port_number}),
         "patroni-port": ("PORT", "port of Patroni's API (default: 8008)", {"type": port_number}),
-        "pg-version": ("N", "major version (default: the newest on this host)", {"type": count}),
+        "pg-version": (
+            "N",
+            "major version (default: the newest in /usr/lib/postgresql)",
+            {"type": count},
+        ),
         "data": ("DIR", "its directory (default: /var/lib/postgresql/muster/NAME)", {}),
         "user": ("U", "run as this user (default: postgres)", {}),
     }

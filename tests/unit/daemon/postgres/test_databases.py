@@ -263,6 +263,18 @@ async def test_a_restart_waits_for_each_standby_and_takes_the_primary_last(site:
         await site.serve("synchronous", "streaming")
 
 
+async def test_a_restart_that_waits_for_a_failing_standby_says_why(site: Site) -> None:
+    await site.daemon.ask("programs.restart", name="db")
+    site.daemon.run(12.0)
+    row = await site.row("db")
+    (restarted,) = (each.node for each in row.copies if each.version == row.program.version)
+    await site.report(site.hosts.index(restarted), "starting", fault="cannot-start", note="typo")
+    site.daemon.run(3.0)
+    row = await site.row("db")
+    shown = activities((row, each) for each in row.copies)
+    assert any(f"({restarted}: typo)" in each.text for each in shown)
+
+
 async def test_programs_of_a_restored_cluster_wait_for_their_database(site: Site) -> None:
     await site.ask("postgres.await-backup", config=b"", holds_programs=True)
     for number in range(3):

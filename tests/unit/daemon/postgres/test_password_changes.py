@@ -138,14 +138,25 @@ def test_a_program_that_fails_after_its_restart_is_only_a_warning(site):
     assert "exit code 1" in site.add(CHANGE).stderr
 
 
-def test_the_command_names_the_instances_that_a_paused_rollout_keeps_from_restarting(site):
+def test_no_password_is_revoked_while_a_paused_rollout_keeps_instances_from_restarting(site):
     for command in ("serve", "3"), ("exit", "1", "1"):
         site.put("web", release(*command, replicas=3, on_failure="pause"))
         site.run(30.0)
-    assert "cannot connect until you deploy web again" in site.add(CHANGE).stderr
+    with pytest.raises(Refused, match="first run muster rollback web"):
+        site.ask("postgres.user", name="db", database="shop", is_new=True)
+    site.run(10.0)
+    assert all(site.admits(each[URL]) for each in site.running("web"))
     site.ask("programs.rollback", name="web")
+    site.add(CHANGE)
     site.run(60.0)
     assert [site.admits(each[URL]) for each in site.running("web")] == [True] * 3
+
+
+def test_the_command_names_the_instances_that_a_failed_restart_leaves_behind(site):
+    site.put("web", release("serve", "3", replicas=3, on_failure="pause"))
+    site.run(30.0)
+    site.put("web", release("exit", "1", "9", replicas=3, on_failure="pause"))
+    assert "cannot connect until you deploy web again" in site.add(CHANGE).stderr
 
 
 @pytest.mark.parametrize("version", [7, NEWEST])
