@@ -14,8 +14,8 @@ class Regression:
     """A run that once failed."""
 
     tier: str
-    """"nodes" (`muster_simulator.swarm`), "raft" and "agents" (`muster_simulator.machines`), or
-    "failover" (`muster_simulator.experiments.failover`, a leader that is killed)."""
+    """"nodes" (`muster_simulator.swarm`), "raft" and "agents" (`muster_simulator.machines`),
+    "postgres", or "failover" (`muster_simulator.experiments.failover`, a killed leader)."""
 
     seed: int
     why: str
@@ -151,5 +151,12 @@ REGRESSIONS = (
         why="on a host whose clock was behind, a begun action was repeated with another id",
         scene="simulation/test_agents_swarm.py"
         "::test_a_begun_action_keeps_its_id_on_a_host_whose_clock_is_behind",
+    ),
+    Regression(
+        tier="postgres",
+        seed=2962,
+        why="retries put the watchdog off, and a primary outlived its leader key",
+        scene="unit/protocol/programs/test_patroni_watchdog.py"
+        "::test_retries_do_not_let_a_primary_outlive_its_key",
     ),
 )

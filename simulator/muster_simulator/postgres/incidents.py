@@ -48,12 +48,12 @@ class Incidents:
     def _commits_within(self, limit_s: float) -> Waits:
         return self._within(limit_s, lambda: self._world.is_committing, "commits go on")
 
-    def _reports(self, server: Server, note: str) -> Waits:
+    def _reports(self, server: Server, note: str, limit_s: float = 25) -> Waits:
         def is_reported() -> bool:
             report = self._world.reports.get(server.host.name)
             return report is not None and bool(report.fault) and report.note == note
 
-        return self._within(25, is_reported, f"{server.host.name} reports {note!r}")
+        return self._within(limit_s, is_reported, f"{server.host.name} reports {note!r}")
 
     def _cut(self, servers: Sequence[Server], time_s: float) -> None:
         for server in servers:
@@ -101,11 +101,14 @@ class Incidents:
         server = self._primary
         if server.patroni is None:
             return
-        server.patroni.exit(1)
         if self._rng.random() < 0.4:
             self._cut([server], 50)
+            yield self._rng.uniform(0, 8)
+            if server.patroni is not None:
+                server.patroni.exit(1)
             yield 50
             return
+        server.patroni.exit(1)
         yield from self._throughout(15, lambda: server.host.holds_address, "it holds the address")
         yield from self._within(
             10,
@@ -209,9 +212,10 @@ class Incidents:
     def failing_sessions(self) -> Waits:
         server = self._any
         self._world.configure(fails_sessions=True)
-        yield 5
+        yield self._rng.uniform(0, 10)
         server.host.end_postgres()
-        yield from self._reports(server, "bad library")
+        # If the supervisor sees the mistake only now, it takes that for a correction, and restarts.
+        yield from self._reports(server, "bad library", 70)
         yield self._rng.uniform(0, 80)
         self._world.configure()
         yield from self._within(20, lambda: not server.host.is_locked, "it takes the correction")

@@ -16,10 +16,9 @@ from typing import Final
 from muster_protocol.programs.postgres.generations import Report, Standby
 from muster_protocol.programs.postgres.listing import Listing
 from muster_protocol.programs.postgres.supervision import messages as m
-from muster_simulator.postgres.world import GENERATION, TTL_S, Data, Host, World
+from muster_simulator.postgres.world import GENERATION, TIMING, Data, Host, World
 
-LOOP_S: Final = 2.0
-RETRY_TIMEOUT_S: Final = 5.0
+LOOP_S: Final = TIMING.loop_wait
 DIRTY_SHUTDOWN_S: Final = 15.0
 """A shutdown takes so much longer without a recent checkpoint."""
 
@@ -105,14 +104,15 @@ class Patroni:
         if self._world.now >= self.stop_at:
             self._stop()
             return
-        self._post(m.PatroniAsked(TTL_S))
+        self._post(m.PatroniAsked(TIMING))
         if self._host.cut_since is not None:
             self._without_keys(self._host.cut_since)
             return
         self.listing = self._world.listing()
         self.has_keys = True
         self._post(m.PatroniAnswered())
-        self._post(m.PatroniAsked(TTL_S))
+        self._post(m.PatroniAsked(TIMING))  # the renewal
+        self._post(m.PatroniAnswered())
         self._cycle()
         self._touch_member()
 
@@ -136,7 +136,10 @@ class Patroni:
     def _without_keys(self, since: float) -> None:
         """A Patroni that has never had its keys only waits for them."""
         world = self._world
-        if not (self.has_keys and self._host.is_primary) or world.now < since + RETRY_TIMEOUT_S:
+        if (
+            not (self.has_keys and self._host.is_primary)
+            or world.now < since + TIMING.retry_timeout
+        ):
             return
         if world.keys.get("leader") == self._host.name and self.is_failsafe_possible():
             world.put("leader", self._host.name)  # the standbys do not compete for the key

@@ -12,10 +12,11 @@ from collections.abc import Callable
 from typing import Final, Literal
 
 from muster_protocol.programs.postgres.generations import CONFIG_KEY, Report
-from muster_protocol.programs.postgres.listing import Listing
+from muster_protocol.programs.postgres.listing import Listing, Timing
 from muster_simulator.checkers.violated import Violated
 
 TTL_S: Final = 20
+TIMING: Final = Timing(ttl=TTL_S, loop_wait=2, retry_timeout=5)
 GENERATION: Final = "g"
 
 

@@ -146,7 +146,7 @@ class _Handler(BaseHTTPRequestHandler):
             raise _Refusal(Code.DENIED)
         self.connection.settimeout(None)
         if user == "patroni":
-            adapter.post(m.PatroniAsked(adapter.keys.listing.ttl_s))
+            adapter.post(m.PatroniAsked(adapter.keys.listing.timing))
         url = urlsplit(self.path)
         body = self.rfile.read(int(self.headers.get("Content-Length", 0))).decode()
         if url.path == "/v2/machines":

@@ -10,10 +10,17 @@ import msgspec
 
 from muster_protocol.programs.postgres.generations import CONFIG_KEY
 
-DEFAULT_TTL_S: Final = 30
 TTL_MIN_S: Final = 20
 SLOT_NAME_MAX: Final = 63
-"""These three are Patroni's own."""
+"""These two are Patroni's own."""
+
+
+class Timing(msgspec.Struct, frozen=True):
+    """Patroni's settings of these names, in seconds, with its defaults."""
+
+    ttl: int = 30
+    loop_wait: int = 10
+    retry_timeout: int = 10
 
 
 class Listing(msgspec.Struct, frozen=True):
@@ -39,9 +46,11 @@ class Listing(msgspec.Struct, frozen=True):
         return bool(self.content(CONFIG_KEY).get("pause"))
 
     @property
-    def ttl_s(self) -> int:
-        ttl = str(self.content(CONFIG_KEY).get("ttl"))
-        return max(TTL_MIN_S, int(ttl)) if ttl.isdigit() else DEFAULT_TTL_S
+    def timing(self) -> Timing:
+        config = self.content(CONFIG_KEY)
+        texts = {name: str(config.get(name)) for name in ("ttl", "loop_wait", "retry_timeout")}
+        timing = Timing(**{name: int(text) for name, text in texts.items() if text.isdecimal()})
+        return msgspec.structs.replace(timing, ttl=max(timing.ttl, TTL_MIN_S))
 
     @property
     def promotable(self) -> list[str]:

@@ -37,7 +37,7 @@ def test_slots_have_the_names_that_patroni_gives_them():
 
 @pytest.mark.parametrize(("config", "ttl_s"), [("", 30), ('{"ttl": 5}', 20), ('{"ttl": "60"}', 60)])
 def test_the_ttl_is_the_one_that_patroni_uses(config, ttl_s):
-    assert Listing({"config": config}).ttl_s == ttl_s
+    assert Listing({"config": config}).timing.ttl == ttl_s
 
 
 @pytest.mark.parametrize(("stamp", "is_old"), [(None, False), (0, True), (1, True), (2, False)])

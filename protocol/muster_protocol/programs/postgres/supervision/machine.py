@@ -280,7 +280,8 @@ class SupervisorMachine:
         yields = listing.leader == self._node and listing.has_successor(self._node)
         self._health.on_end()
         self._health.was_killed = True
-        self._watchdog.kill(KILLED, yields_until=now + listing.ttl_s + MARGIN_S if yields else None)
+        expiry = now + listing.timing.ttl + MARGIN_S
+        self._watchdog.kill(KILLED, yields_until=expiry if yields else None)
 
     def _clone(self, now: float, *, has_two_copies: bool) -> None:
         """Unless two other servers have each commit, the data are kept, but only once, or they

@@ -8,7 +8,7 @@ from msgspec import Struct
 
 from muster_protocol.effects import DeadlineReached, Effect
 from muster_protocol.programs.postgres.generations import Database, Report
-from muster_protocol.programs.postgres.listing import Listing
+from muster_protocol.programs.postgres.listing import Listing, Timing
 
 
 class Step(Effect, Struct, frozen=True):
@@ -193,7 +193,7 @@ class PatroniExited(Struct, frozen=True):
 class PatroniAsked(Struct, frozen=True):
     """Patroni has begun a request for its keys, whether the store answers or not."""
 
-    ttl_s: int
+    timing: Timing
 
 
 class PatroniAnswered(Struct, frozen=True):

@@ -11,7 +11,7 @@ import enum
 from typing import Final, assert_never
 
 from muster_protocol.effects import Effect, earliest
-from muster_protocol.programs.postgres.listing import DEFAULT_TTL_S
+from muster_protocol.programs.postgres.listing import Timing
 from muster_protocol.programs.postgres.supervision import messages as m
 
 RESTART_DELAY_S: Final = 1.0
@@ -58,7 +58,8 @@ class Watchdog:
         self._start_at = 0.0
         """Patroni does not start again before this."""
         self._stop_by = 0.0
-        self._limit_s = DEFAULT_TTL_S - MARGIN_S
+        self._limit_s = Timing().ttl - MARGIN_S
+        self._asked_at = 0.0
 
     @property
     def timer_at(self) -> float | None:
@@ -92,13 +93,12 @@ class Watchdog:
 
     def handle(self, event: m.ProcessEvent, now: float) -> None:
         match event:
-            case m.PatroniAsked(ttl_s):
-                is_wanted = self.state is State.RUNNING and not self._is_silencing
-                if is_wanted and self._is_alive and self._has_control:
-                    self.may_serve = True
-                    self._limit_s = ttl_s - MARGIN_S
-                    self._strike_at = now + self._limit_s
+            case m.PatroniAsked(timing):
+                if self._is_heeded:
+                    self._on_request(timing, now)
             case m.PatroniAnswered():
+                if self._is_heeded and self.may_serve:
+                    self._strike_at = self._asked_at + self._limit_s
                 self._has_control = True
             case m.PatroniExited(code):
                 self._is_alive = False
@@ -114,6 +114,22 @@ class Watchdog:
                 self.state = State.OFF
             case _:
                 assert_never(event)
+
+    @property
+    def _is_heeded(self) -> bool:
+        """Whether Patroni's requests put the strike off."""
+        is_wanted = self.state is State.RUNNING and not self._is_silencing
+        return is_wanted and self._is_alive and self._has_control
+
+    def _on_request(self, timing: Timing, now: float) -> None:
+        """Until the store answers, this may be a retry, long after the last renewal. It must count
+        all the same, because the failsafe mode goes on without the store."""
+        self._asked_at = now
+        self._limit_s = timing.ttl - MARGIN_S
+        until = now + max(self._limit_s - timing.retry_timeout, timing.loop_wait + MARGIN_S)
+        earlier = self._strike_at if self.may_serve else None
+        self._strike_at = max(until, earlier or 0.0)
+        self.may_serve = True
 
     def on_deadline(self, now: float) -> None:
         if (deadline := self.deadline) is None or now < deadline:
