@@ -272,7 +272,8 @@ class KeepersRun(FailoverRun):
         self._wait(self._rng.uniform(5.0, 20.0))
         # Nobody can announce the loss of a run that the store lacks, so its host has to return.
         runs = [each.mark.term for disk in cluster.disks.values() for each in disk.values()]
-        if self._rng.random() < 0.5 and (not runs or max(runs) in known):
+        may_stay_away = not runs or max(runs) in known
+        if self._rng.random() < 0.5 and may_stay_away:
             for host in others:
                 cluster.reboot(host)
             self._wait(BOOT_S / 2)
@@ -282,5 +283,5 @@ class KeepersRun(FailoverRun):
             self._wait(15.0)
             if self._rng.random() < 0.5:
                 self._elect()
-                self._wait(40.0)
+                self._wait(40.0 if may_stay_away else 0.0)
             cluster.cut = {}
