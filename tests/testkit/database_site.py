@@ -15,7 +15,7 @@ import trio
 from msgspec.structs import replace
 
 from muster.client.blocking import Client
-from muster.client.errors import Unsupported
+from muster.client.errors import Failed, Unsupported
 from muster.control.cli.context import Context
 from muster.control.requests import Caller, handler_of
 from muster.postgres import scram
@@ -26,11 +26,13 @@ from muster.postgres.server import passwords
 from muster.scheduler.commands import waiting
 from muster.scheduler.secret_upkeep import SecretUpkeep
 from muster_protocol.control.methods import METHODS
+from muster_protocol.errors import Refused
 from muster_protocol.programs.postgres.declaration import Settings, declarations
 from muster_protocol.programs.postgres.generations import Report
 from muster_protocol.programs.postgres.servers import passwords_to_set
 from muster_protocol.scheduler.secret_files import contents
 from testkit.commandline import muster
+from testkit.interruptions import ERRORS
 from testkit.program_cluster import KEYS, ME, ObedientCluster, ProgramsDaemon
 
 HOSTS = ("h0", "h1", "h2")
@@ -79,7 +81,7 @@ class DatabaseSite:
         self._patch(waiting, "time", clock)
         self._patch(servers, "time", clock)
         self._patch(servers, "run_beside", self._run_beside)
-        self._patch(client, "call", functools.partial(self._step, "command", self.ask))
+        self._patch(client, "call", functools.partial(self._step, "command", self._call))
         self._patch(client, "_items", client.call)
         self._patch(Context, "client", client)
         self.create("db")
@@ -150,6 +152,12 @@ class DatabaseSite:
         result = action(*args, **kwargs)
         self.at_step(actor)
         return result
+
+    def _call(self, method, **params):
+        try:
+            return self.ask(method, **params)
+        except Refused as error:
+            raise ERRORS.get(error.reason, Failed)(str(error), details=error.details) from error
 
     def _psql(self, name, script):
         for user, verifier in re.findall(r"""ALTER ROLE "(\w+)" PASSWORD '+([^']+)'""", script):

@@ -36,8 +36,8 @@ Names = Mapping[NodeId, str]
 
 
 class Objection(NamedTuple):
-    """`reason`: why a database cannot do without a host; "" if all can. `is_temporary`: that is
-    expected to end without an operator."""
+    """`reason`: why an operation has to wait; "" if it need not. `is_temporary`: that is expected
+    to end without an operator."""
 
     reason: str = ""
     is_temporary: bool = False
@@ -83,18 +83,25 @@ def _may_recover_without(overview: Overview, name: str, names: Names, host: str)
     return program is not None and len(available.intersection(program.on) - {host}) >= 2
 
 
-def why_no_new_password(overview: Overview, holders: Collection[str]) -> str:
-    """The instances that a failed rollout has left on an earlier version cannot restart, so they
+def objection_to_new_password(overview: Overview, holders: Collection[str]) -> Objection:
+    """The instances that a paused rollout leaves on an earlier version cannot restart, so they
     would keep the revoked password. `holders`: the programs that have it."""
     for each in overview.instances:
-        rollout = overview.rollouts.get(each.name)
-        program = overview.programs.get(each.name)
-        if each.name not in holders or not (each.epoch and program and rollout):
+        name = each.name
+        rollout = overview.rollouts.get(name)
+        program = overview.programs.get(name)
+        if name not in holders or not (each.epoch and program and rollout):
             continue
-        if rollout.state == "failed" and each.allocation.version != program.version:
-            reason = f"{each.name} still runs an earlier version, which would keep the old password"
-            return f"{reason}: first run muster rollback {each.name}, or deploy one that works"
-    return ""
+        if each.allocation.version == program.version:
+            continue
+        if rollout.state == "failed":
+            reason = f"{name} still runs an earlier version, which would keep the old password"
+            return Objection(
+                f"{reason}: first run muster rollback {name}, or deploy one that works"
+            )
+        if rollout.state == "trial" and rollout.is_new and program.on_failure != "rollback":
+            return Objection(f"a new version of {name} is on trial", is_temporary=True)
+    return Objection()
 
 
 def why_not_start(stored: StoredPrograms, program: Program) -> Reason:
@@ -107,7 +114,7 @@ def why_not_start(stored: StoredPrograms, program: Program) -> Reason:
 
 def why_not_restart(decision: Decision, instance: InstanceKey, program: Program) -> str:
     """Why a server has to wait for its new version. The primary comes last, so that there is only
-    one switchover. Without commits, a restart can do no harm, and may be the cure."""
+    one switchover. Without commits, a restart may be the cure."""
     name, slot = instance
     if not is_database(program) or instance in decision.previous_leaving:
         return ""
@@ -120,6 +127,9 @@ def why_not_restart(decision: Decision, instance: InstanceKey, program: Program)
     reports = database.current({host: entry.revision for host, entry in running.items()})
     host = decision.hosts.name(slot)
     if not (standbys := standbys_of(reports)):
+        is_risky = any(each.fault == "cannot-start" for each in reports.values())
+        if is_risky and host == primary_of(reports):  # it still serves reads
+            return f"the primary might not start again either{_first_fault(reports)}"
         return ""
     is_early = any(running[each].record.version != program.version for each in standbys)
     if host == primary_of(reports) and is_early:
@@ -177,7 +187,7 @@ def _first_fault(reports: Mapping[str, Report]) -> str:
 def _of_refusal(name: str, host: str, report: Report, *, is_outage: bool) -> Finding:
     whose = "an application's" if report.fault == "refuses-one" else "new"
     text = f"the database {name} refuses {whose} connections on {host}: {report.note}"
-    fix = f"end idle sessions if it is full; {_edit_config(name)}"
+    fix = f"{_edit_config(name)}, or end idle sessions if it is full"
     if is_outage:
         return NO_COMMITS, Severity.ERROR, text, fix
     return "database-clients", Severity.WARNING, text, fix
@@ -217,6 +227,8 @@ def findings(overview: Overview, name: str, names: Names) -> Iterator[Finding]:
     logs = f"muster logs {name}"
     drained = [host for host in hosts if host in _drained(overview, names)]
     cure = f"muster undrain {drained[0]}, or see {logs}" if drained else logs
+    if any(each.fault for each in reports.values()):
+        cure += f"; {_edit_config(name)}"
     if closed := next(iter(closed_ports(reports).values()), ""):  # it may cause what follows
         fix = "if that server runs, let the firewalls pass this port between all its hosts"
         yield "database-port", Severity.WARNING, f"the server of {subject} on {closed}", fix

@@ -16,11 +16,11 @@ from muster.postgres.commands import servers
 from muster.postgres.commands.creating import declared_programs
 from muster.postgres.server.place import PSQL
 from muster.postgres.server.repairs import SET_LIMITS
-from muster.scheduler.commands import retries, verdicts
+from muster.scheduler.commands import retries, verdicts, waiting
 from muster.scheduler.commands.declaring import declared, from_table
 from muster.scheduler.commands.export_tables import mismatch, table_of
 from muster_protocol.control.bases import DoneResult
-from muster_protocol.control.postgres import SQL_NAME, DatabaseRow
+from muster_protocol.control.postgres import SQL_NAME, DatabaseRow, UserResult
 from muster_protocol.control.verdicts import is_new
 from muster_protocol.errors import UsageError
 from muster_protocol.programs.plans import basis_of
@@ -112,8 +112,12 @@ def add(args: argparse.Namespace, context: Context) -> int:
     servers.run_beside(context, row, row.primary, PSQL, pieces=[script.encode()])
     if not args.programs:
         return _show_without_password(context, row, args.database)
-    before = declared_programs(context)
-    user = context.client.call("postgres.user", is_new=args.new_password, **which)
+
+    def request() -> tuple[dict[str, Program], UserResult]:
+        before = declared_programs(context)
+        return before, context.client.call("postgres.user", is_new=args.new_password, **which)
+
+    before, user = waiting.until_accepted(context, request)
     given = [(name, secret) for name in args.programs]
     if not _is_set_by_cluster(context, row, args.database):
         script = SET_VERIFIER.format(name=args.database, verifier=user.verifier)

@@ -13,13 +13,14 @@ from muster.scheduler.handlers.leader import LeaderHandlers
 from muster_protocol.base import features
 from muster_protocol.control import postgres as p
 from muster_protocol.control.bases import DoneResult
+from muster_protocol.control.connection import TEMPORARY
 from muster_protocol.errors import LocalError, Refused
 from muster_protocol.programs.postgres import generations as g
 from muster_protocol.programs.postgres import urls
 from muster_protocol.programs.postgres.declaration import is_database, settings_of
 from muster_protocol.programs.postgres.servers import closed_ports, primary_of, standbys_of
 from muster_protocol.programs.records import DECODERS, PROGRAMS, SECRETS, Program, secret_key
-from muster_protocol.scheduler.databases import findings, reports_of, why_no_new_password
+from muster_protocol.scheduler.databases import findings, objection_to_new_password, reports_of
 from muster_protocol.scheduler.overview import Overview
 from muster_protocol.scheduler.secret_files import unseal
 from muster_protocol.store.commands import KeyValue, Put
@@ -97,8 +98,10 @@ class DatabaseHandlers(LeaderHandlers):
         fields = {"program": params.name, "database": params.database}
         self._audit.command(caller, "postgres add", fields)
         holders = await self._holders(stored, params.database) if params.is_new else []
-        if holders and (reason := why_no_new_password(await self._overview(), dict(holders))):
-            raise Refused("conflict", reason)
+        if holders:
+            reason, is_temporary = objection_to_new_password(await self._overview(), dict(holders))
+            if reason:
+                raise Refused("conflict", reason, {TEMPORARY: True} if is_temporary else None)
         verifier = await stored.change_password(params.database, is_new=params.is_new)
         return p.UserResult(verifier=verifier, holders=holders)
 

@@ -275,6 +275,18 @@ async def test_a_restart_that_waits_for_a_failing_standby_says_why(site: Site) -
     assert any(f"({restarted}: typo)" in each.text for each in shown)
 
 
+async def test_a_primary_does_not_restart_while_no_standby_can_start(site: Site) -> None:
+    await site.serve()
+    await site.daemon.ask("programs.restart", name="db")
+    for _ in range(40):
+        for number in (1, 2):
+            await site.report(number, "starting", fault="cannot-start", note="typo")
+        site.daemon.run(1.0)
+    row = await site.row("db")
+    restarted = {each.node for each in row.copies if each.version == row.program.version}
+    assert restarted == set(site.hosts[1:])
+
+
 async def test_programs_of_a_restored_cluster_wait_for_their_database(site: Site) -> None:
     await site.ask("postgres.await-backup", config=b"", holds_programs=True)
     for number in range(3):

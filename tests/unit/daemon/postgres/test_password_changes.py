@@ -155,8 +155,27 @@ def test_no_password_is_revoked_while_a_paused_rollout_keeps_instances_from_rest
 def test_the_command_names_the_instances_that_a_failed_restart_leaves_behind(site):
     site.put("web", release("serve", "3", replicas=3, on_failure="pause"))
     site.run(30.0)
-    site.put("web", release("exit", "1", "9", replicas=3, on_failure="pause"))
+    launch = site.hosts._launch
+
+    def crash(host, machine, effect):
+        launch(host, machine, effect)
+        site.hosts.heap.at(
+            1.0, site.hosts._exit, host, machine, host.processes[effect.run.epoch], 1
+        )
+
+    site.hosts._launch = crash
     assert "cannot connect until you deploy web again" in site.add(CHANGE).stderr
+
+
+@pytest.mark.parametrize(("command", "code"), [(("serve", "4"), 0), (("exit", "1", "9"), 8)])
+def test_a_change_waits_for_the_verdict_of_a_trial_that_may_pause(site, command, code):
+    site.put("web", release("serve", "3", replicas=3, on_failure="pause"))
+    site.run(30.0)
+    site.ask("programs.put", name="web", program=release(*command, replicas=3), replace=True)
+    site.run(1.0)
+    outcome = site.muster(f"postgres add {CHANGE}")
+    assert (outcome.code, "is on trial" in outcome.stderr) == (code, True), outcome.stderr
+    assert all(site.admits(each[URL]) for each in site.running("web"))
 
 
 @pytest.mark.parametrize("version", [7, NEWEST])
