@@ -140,7 +140,7 @@ def test_the_leader_confirms_or_undoes_a_drain_for_which_nobody_waits(hosts: Loc
         client.programs.undrain(first.name)
         wait_for(is_whole, 90, "the server does not return")
         if hosts.wait_for_leader() is third:  # an election would reveal its death in time
-            muster("raft transfer", second.name)
+            muster("raft transfer")
         third.kill_host()
         assert client.programs.drain(first.name).is_checked
     wait_for(lambda: drain_is("undone"), 60, "the drain stays")
