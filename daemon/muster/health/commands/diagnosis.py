@@ -44,6 +44,8 @@ TIMEOUT_S: Final = 10.0
 STATUS_TIMEOUT_S: Final = 3.0
 """Time for the first answer. If it takes longer, the daemon's loop is stuck."""
 
+ELECTION_POLL_INTERVAL_S: Final = 0.1
+
 KEEPERS_GRACE_S: Final = 60.0
 """By this time after a start, a worker has turned to the keepers, or the status says why not."""
 
@@ -169,7 +171,7 @@ def _ask(socket: str, peers: Sequence[str], timeout_s: float) -> DaemonReplies:
     replies = DaemonReplies(socket)
     with Client(socket, timeout_s=timeout_s, name="muster doctor") as client:
         try:
-            replies.status = Requests(client, min(STATUS_TIMEOUT_S, timeout_s)).status()
+            replies.status = _status_after_election(client, min(STATUS_TIMEOUT_S, timeout_s))
         except MusterError as error:
             replies.error = error
             return replies
@@ -182,6 +184,16 @@ def _ask(socket: str, peers: Sequence[str], timeout_s: float) -> DaemonReplies:
         except MusterError as error:
             replies.refusal = str(error)
     return replies
+
+
+def _status_after_election(client: Client, timeout_s: float) -> m.StatusResult:
+    """An election follows each start of a leader's daemon, and is no fault unless it lasts."""
+    deadline = time.monotonic() + timeout_s
+    while True:
+        status = Requests(client, timeout_s).status()
+        if status.standing != Standing.ELECTING or time.monotonic() > deadline:
+            return status
+        time.sleep(ELECTION_POLL_INTERVAL_S)  # the status has no watch
 
 
 def check_daemon(replies: DaemonReplies, holder: int | None) -> Finding:

@@ -143,6 +143,15 @@ def test_a_problem_is_reported_once(daemon: FakeDaemon, config: Path) -> None:
     assert "others do not reach web1" in at(daemon, "--config", str(config)).out
 
 
+def test_an_election_that_ends_is_no_finding(daemon: FakeDaemon, config: Path) -> None:
+    well(daemon, config)
+    open_ = Problem(what="no leader yet", next="muster doctor", key="quorum")
+    electing = a_status(verdict="NOT QUORATE", standing="electing", problems=[open_])
+    daemon.answers("status", electing, a_status())
+    found = at(daemon, "--config", str(config), "--json").json["findings"]
+    assert [each for each in found if each["verdict"] == "FAIL"] == []
+
+
 def test_a_lost_quorum_is_reported_beside_its_cause(daemon: FakeDaemon, config: Path) -> None:
     """For some seconds after two hosts died, gossip calls them alive, and the status asks for
     this command."""
