@@ -421,6 +421,18 @@ def test_no_log_and_no_statistics_get_the_hash_of_a_password(tmp_path: Path) -> 
     assert "SCRAM" not in (tmp_path / "log").read_text()
 
 
+def test_a_new_network_of_containers_ends_the_wait_for_one() -> None:
+    script = (
+        "import subprocess; from muster.postgres.server import config;"
+        "news = config.AddressNews();"
+        "subprocess.run('ip link add podman1 type bridge && ip addr add 10.89.0.1/24 dev podman1',"
+        "  shell=True, check=True);"
+        "news.wait(3600); print(*config.container_networks())"
+    )
+    argv = "unshare", "--net", sys.executable, "-c", script
+    assert run_tool(*argv, timeout_s=120) == "10.89.0.0/24\n"
+
+
 def test_a_standby_gives_up_a_connection_whose_packets_are_lost(tmp_path: Path) -> None:
     """The kernel alone would try for two minutes, with ever longer pauses."""
     (file := tmp_path / config.SERVICE_FILE).write_text(config.KEEPALIVES)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import ipaddress
 import json
 import shlex
@@ -19,6 +20,8 @@ from muster_protocol.control.postgres import ServerSecretsResult
 from muster_protocol.types import Address
 
 HBA_FILE: Final = "pg_hba.conf"
+
+RTMGRP_IPV4_IFADDR: Final = 0x10
 
 SERVICE_FILE: Final = "pg_service.conf"
 KEEPALIVES: Final = "[muster]\nkeepalives_idle=10\nkeepalives_interval=2\ntcp_user_timeout=15000\n"
@@ -104,6 +107,23 @@ def hba_text(hosts: Iterable[str], networks: Iterable[str]) -> str:
         *(f"hostssl all all {ipaddress.ip_network(x)} scram-sha-256" for x in sorted(networks)),
     ]
     return "".join(f"{line}\n" for line in lines)
+
+
+class AddressNews:
+    """The kernel's notices of changed IPv4 addresses. A container may send its first query a tenth
+    of a second after its network was made, which is too soon for a poll."""
+
+    def __init__(self) -> None:
+        self._socket = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE)
+        self._socket.bind((0, RTMGRP_IPV4_IFADDR))
+
+    def wait(self, timeout_s: float) -> None:
+        self._socket.settimeout(timeout_s)
+        with contextlib.suppress(OSError):  # the timeout, or more notices than the buffer holds
+            self._socket.recv(1)
+
+    def close(self) -> None:
+        self._socket.close()
 
 
 def container_networks() -> Iterator[str]:

@@ -29,8 +29,8 @@ from muster_protocol.programs.postgres.declaration import PRIMARY_LOCK
 from muster_protocol.programs.postgres.supervision import messages as m
 from muster_protocol.programs.postgres.supervision.machine import SupervisorMachine
 
-NETWORKS_INTERVAL_S: Final = 0.2
-"""Less than a container needs from the creation of its network to its first query."""
+POLL_INTERVAL_S: Final = 0.2
+"""For SIGTERM and for new hosts. A new network of containers does not wait for this."""
 
 
 class Supervisor:
@@ -69,6 +69,7 @@ class Supervisor:
         signal.signal(signal.SIGTERM, self._ask_to_stop)
         _in_thread(self._keep_time)
         networks = frozenset(self._place.settings.allow)
+        news = config.AddressNews()
         written = None
         while not self._is_asked_to_stop:
             networks = networks.union(config.container_networks())
@@ -77,7 +78,8 @@ class Supervisor:
                     file.write(config.hba_text(*clients).encode())
                 signal_postmaster(self._place, signal.SIGHUP)
                 written = clients
-            time.sleep(NETWORKS_INTERVAL_S)  # podman does not announce a new network
+            news.wait(POLL_INTERVAL_S)
+        news.close()
         self._post(m.StopRequested())
         self._has_stopped.wait()
 
