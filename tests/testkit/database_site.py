@@ -47,11 +47,11 @@ class Killed(BaseException):
 class RecordingHosts(ObedientCluster):
     def __init__(self):
         self.starts = []
-        """Of each instance: the name of its program, its epoch, and its secrets."""
+        """Each start adds the name of its program, its epoch, and its secrets."""
         super().__init__()
 
     def secrets(self, name):
-        """What an instance gets that starts now."""
+        """Returns the secrets that an instance would get if it started now."""
         program = self.stored().programs[name].record
         return contents(KEYS, name, program.task.secrets, self.registry.read, program.secrets_id)
 

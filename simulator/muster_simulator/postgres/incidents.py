@@ -1,4 +1,4 @@
-"""What happens to a simulated database, and what must follow.
+"""Each incident disturbs a simulated database, and checks how its supervisors react.
 
 An incident is a generator that yields the seconds until it goes on. Its expectations hold only if
 it happens alone, so they do not count in a run whose incidents overlap.

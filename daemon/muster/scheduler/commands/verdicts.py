@@ -181,7 +181,7 @@ class Start:
         return current
 
     def _of_instances(self, row: ProgramRow, judgement: Judgement) -> list[Activity] | None:
-        """What is under way without an open trial; None once the program runs. Errors: NotDone."""
+        """Returns the progress outside a trial, or None once the program runs. Errors: NotDone."""
         if judgement.verdict == "up":
             return None
         awaited = judgement.awaited

@@ -106,7 +106,7 @@ class Site:
         return len(self.operator.ask("programs.history", name=NAME).declarations)
 
     def outcome(self):
-        """What runs, what is declared, and the state of the conversion."""
+        """Returns the running and the declared programs, and the state of the conversion."""
         rows = self.operator.ask("programs.list").programs
         declared = {role_of(row.name, row.program.task) for row in rows}
         conversion = rows[0].conversion

@@ -48,7 +48,7 @@ def url_of(site, name="web"):
 
 
 def outcome(site, old):
-    """What users can see of a change. `old`: the URL from before it."""
+    """Returns the results of a change that users can see. `old`: the URL from before it."""
     seen = {"revoked": not site.admits(old)}
     seen["unfinished"] = site.ask("postgres.list").databases[0].new_passwords
     for name in ("web", "mailer"):

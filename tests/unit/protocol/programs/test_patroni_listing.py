@@ -1,4 +1,4 @@
-"""How the supervisor reads Patroni's keys, and which data it lets Patroni start on."""
+"""The supervisor reads Patroni's keys, and decides on which data Patroni may start."""
 
 from __future__ import annotations
 

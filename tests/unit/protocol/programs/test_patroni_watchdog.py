@@ -1,4 +1,4 @@
-"""When the watchdog silences a primary whose Patroni has ceased its requests."""
+"""The watchdog silences a primary before its key expires, but spares the failsafe mode."""
 
 from __future__ import annotations
 

@@ -156,7 +156,7 @@ class Admission(Struct, frozen=True, kw_only=True):
 
 
 class Replication(Struct, frozen=True, kw_only=True):
-    """What a standby that is not known to stream is doing."""
+    """A check finds these facts about a standby that is not known to stream."""
 
     is_active: bool = False
     """It streams after all, or a clone or a rewind is under way."""

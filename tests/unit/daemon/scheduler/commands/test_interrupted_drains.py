@@ -21,7 +21,7 @@ HOSTS = ("h0", "h1", "h2")
 UNDONE = DrainRow(node="h0", state="undone", databases=["db"])
 SETTLED_S = COMMITS_TIMEOUT_S + 15.0
 FATES = {"switches": False, "hangs": True, "loses-a-host": True}
-"""What happens to the database when h0 is drained, and whether that undoes the drain."""
+"""Each case says how the database reacts to the drain of h0, and whether that undoes it."""
 
 
 class Site:
