@@ -29,7 +29,7 @@ class BackendList:
     def take(self, table: BackendsResult, *, asked_at: float) -> None:
         """Take the leader's reply, unless it is older than the list in use."""
         if self._held.accepts(table.stamp):
-            self.table = table
+            self.table = replace(table, routes=table.all_routes, wildcards=())
             self.fresh_until = asked_at + TABLE_LEASE_S
 
     def applied(self, table: BackendsResult, now: float) -> None:

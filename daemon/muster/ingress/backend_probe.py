@@ -65,7 +65,7 @@ class BackendProbes:
         names = {backend: row.name for row in routes for backend in row.backends}
         self._states = {backend: self._states.get(backend) or _State() for backend in names}
         for backend, name in names.items():
-            self._states[backend].name = name
+            self._states[backend].name = name.replace("*", "muster-ingress")
 
     @property
     def unanswered(self) -> set[BackendRow]:

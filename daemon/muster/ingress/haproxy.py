@@ -15,7 +15,7 @@ from muster.ingress.haproxy_config import API_SOCKET, CONNECT_TIMEOUT_S, SLOTS
 from muster.ingress.rule_map import RuleMap, network_entries
 from muster_protocol.control.routes import BackendRow, BackendsResult, RouteRow
 from muster_protocol.errors import LocalError
-from muster_protocol.programs.routes import HOST_PORTS
+from muster_protocol.programs.routes import HOST_PORTS, is_wildcard, routed_name, wildcard_for
 from muster_protocol.types import Address
 
 KINDS: Final = {"reads": "pool-max-conn 256 pool-purge-delay 5s", "writes": "pool-max-conn 0"}
@@ -105,10 +105,14 @@ class Slots:
             value = "stopped" if row.is_stopped else str(self._slots.get(row.prefix, "stopped"))
             if row.redirect:
                 host, slash, path = row.redirect.partition("/")
-                value = f"https://{host}{self._port if host in names else ''}{slash}{path}"
+                value = f"https://{host}{self._port if routed_name(host, names) else ''}{slash}{path}"
             yield f"route:{row.prefix}/", value
             if row.path:
                 yield f"part:{row.prefix}/", "yes"
+            if is_wildcard(row.name):
+                yield f"wildcard:{row.name.removeprefix('*.')}/", row.name
+            elif wildcard_for(row.name) in names:
+                yield f"exact:{row.name}/", "yes"
 
     def hold(self, now: float) -> Iterator[str]:
         """Let all new requests wait."""

@@ -113,6 +113,11 @@ frontend traffic from common
     http-request wait-for-body time 5m if {{ req.hdr_val(content-length) 1:{body_bytes} }}
     http-request set-var(txn.bank) str(bank),{find}
     http-request set-var(txn.host) req.fhdr(host),field(1,:),rtrim(.),lower
+    # If no wildcard matches, the lookup fails, and the name stays.
+    http-request set-var(req.domain) var(txn.host),field(2,.,0)
+    acl is_exact var(txn.host) -m beg .
+    acl is_exact var(txn.bank),concat(exact:,txn.host,/),{find} -m found
+    http-request set-var(txn.host) var(txn.bank),concat(wildcard:,req.domain,/),{find} if !is_exact
     http-request set-var(req.path) path
     http-request set-var(req.key) var(txn.host),concat(,req.path,/)
     acl is_name req.fhdr(host) -m reg '^[A-Za-z0-9.-]+(:[0-9]*)?$'

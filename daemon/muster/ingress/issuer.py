@@ -82,7 +82,7 @@ class Issuer:
         while True:
             with instance.trying("publish the certificates"):
                 table = await instance.client.call("ingress.backends", list_receipt=receipt)
-                names = list(dict.fromkeys(row.name for row in table.routes))
+                names = list(dict.fromkeys(row.name for row in table.all_routes))
                 self._probes.follow(names)
                 await self._publisher.publish(names)
                 if table.are_fronts_up:

@@ -1,7 +1,8 @@
 """Checks which certificate Caddy serves for each name.
 
 Caddy orders and renews certificates during handshakes. So these probes also make sure that this
-happens before a visitor comes.
+happens before a visitor comes. A wildcard must cause no order, so it gets no handshake: its report
+comes from the given files.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import contextlib
 import math
 import shutil
 import ssl
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from pathlib import Path
 from typing import Final
 
@@ -25,6 +26,7 @@ from muster.ingress.storage import AUTHORITY, repair_name, written_ns
 from muster_protocol.backoff import ExponentialBackoff
 from muster_protocol.errors import LocalError
 from muster_protocol.programs.ingress import IngressReport, NameReport, Settings
+from muster_protocol.programs.routes import is_wildcard
 
 POLL_INTERVAL_S: Final = 1.0
 PROBE_TIMEOUT_S: Final = 10.0
@@ -79,22 +81,25 @@ class Probes:
         *,
         dial: Callable[[], Awaitable[trio.SocketStream]],
     ) -> None:
-        """`files`: the given certificates, each with its chain. Errors: OSError, LocalError."""
+        """`files`: the given certificates, each with its chain, in the order of `latest_first`.
+        Errors: OSError, LocalError."""
         self._chain_expiries = dict(_chain_expiry(path) for path in files)
         self._dial = dial
         self._settings = settings
         self._storage = storage
         self._clock = clock
         self._names: dict[str, _Name] = {}
+        self._wildcards: list[str] = []
         self._handshakes = trio.CapacityLimiter(HANDSHAKES_MAX)
         self._next_order = trio.Lock()
         self._context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         self._context.check_hostname = False
         self._context.verify_mode = ssl.CERT_NONE  # an expired one has to be read, too
 
-    def follow(self, names: Iterable[str]) -> None:
+    def follow(self, names: Collection[str]) -> None:
         """Probe these names from now on."""
-        self._names = {name: self._names.get(name) or _Name() for name in names}
+        self._wildcards = [name for name in names if is_wildcard(name)]
+        self._names = {x: self._names.get(x) or _Name() for x in names if not is_wildcard(x)}
 
     def read_log(self, line: bytes) -> None:
         """Take the reason for a failed order from a line of Caddy's log."""
@@ -116,7 +121,16 @@ class Probes:
             return None
         root = self._storage / AUTHORITY / "root.crt"
         names = {name: state.report for name, state in self._names.items()}
+        names |= {name: self._of_given(name) for name in self._wildcards}
         return IngressReport(names=names, root=root.read_text(encoding="ascii"))
+
+    def _of_given(self, name: str) -> NameReport:
+        """The validity of the given certificate that Caddy serves for this name."""
+        for leaf, expires in self._chain_expiries.items():
+            issued = leaf.not_valid_before_utc.timestamp()
+            if name in _dns_names(leaf) and issued <= self._clock.wall():
+                return NameReport(issued=max(0, issued), expires=expires)
+        return NameReport()
 
     async def run(self) -> None:
         """Start the probes that are due, until cancelled."""
@@ -194,6 +208,14 @@ def latest_first(files: Iterable[Path]) -> list[Path]:
     """The given chains by their expiry, because Caddy serves the first valid one for a name.
     Errors: OSError, LocalError."""
     return sorted(files, key=lambda path: (-_chain_expiry(path)[1], path))
+
+
+def _dns_names(leaf: x509.Certificate) -> list[str]:
+    try:
+        names = leaf.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    except x509.ExtensionNotFound:
+        return []
+    return [name.lower() for name in names.get_values_for_type(x509.DNSName)]
 
 
 def _chain_expiry(path: Path) -> tuple[x509.Certificate, float]:

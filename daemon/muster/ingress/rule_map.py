@@ -1,6 +1,8 @@
 """The one map from which HAProxy reads all that users have declared. The longest key wins.
 
     route:NAME/PATH/     a slot, `stopped`, or the URL of a redirect
+    wildcard:DOMAIN/     the name `*.DOMAIN`, which takes the place of a request's own name
+    exact:NAME/          exists if that name has routes of its own, although a wildcard matches it
     part:NAME/PATH/      exists if that route has a path
     guard:NAME/path/     the id of the networks that all lists of this path allow
     strict:NAME/         the same for all lists of the name

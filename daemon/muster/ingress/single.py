@@ -15,6 +15,7 @@ from muster.ingress.controller import Controller
 from muster.ingress.instance import Instance
 from muster.ingress.probes import Probes
 from muster_protocol.programs.ingress import IngressReport, NameReport
+from muster_protocol.programs.routes import is_wildcard
 
 
 class Single(Controller):
@@ -39,7 +40,7 @@ class Single(Controller):
         await self._children.stop(self._caddy)
 
     def _entries_for(self, names: Sequence[str]) -> dict[str, str]:
-        return {f"name:{name}/": "yes" for name in names}
+        return {f"name:{name}/": "yes" for name in names if not is_wildcard(name)}
 
     def _on_applied(self, names: Sequence[str]) -> None:
         self._probes.follow(names)

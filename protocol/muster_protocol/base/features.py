@@ -112,6 +112,7 @@ SERVER_FAULTS = Feature("a database that refuses connections is a problem", 8)
 CURRENT_URLS = Feature("the cluster changes database passwords, and keeps their URLs current", 8)
 CHECKED_DRAINS = Feature("the leader undoes a drain that leaves a database without commits", 8)
 CONVERSIONS = Feature("the leader adds or drops the `--everywhere` of the ingress", 8)
+WILDCARDS = Feature("routes and redirects for names such as `*.example.org`", 8)
 
 STOP_REQUESTS = Feature("asking the leader whether a node may stop", peer_version=1)
 CANCELLED_CALLS = Feature("`CancelCall`", peer_version=3)

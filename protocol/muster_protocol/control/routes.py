@@ -77,7 +77,8 @@ class RoutesResult(Result, frozen=True, kw_only=True):
 class BackendsResult(Result, frozen=True, kw_only=True):
     """The routes without certificates and problems. `nodes`: the hosts that hold a lease. All
     programs of other hosts have ended. `source`: the address of this host in the cluster.
-    `stamp`: None if this list expires. `absent`: the hosts whose daemons do not answer."""
+    `stamp`: None if this list expires. `absent`: the hosts whose daemons do not answer.
+    `wildcards`: further routes, for which an ingress before 0.7 would order certificates."""
 
     schema: str = "muster.backends/1"
     routes: list[RouteRow]
@@ -87,6 +88,11 @@ class BackendsResult(Result, frozen=True, kw_only=True):
     absent: tuple[str, ...] = ()
     proxies: Proxies = Proxies()
     are_fronts_up: bool = False
+    wildcards: tuple[RouteRow, ...] = ()
+
+    @property
+    def all_routes(self) -> list[RouteRow]:
+        return [*self.routes, *self.wildcards]
 
 
 class BackendsParams(Params, frozen=True, kw_only=True):

@@ -159,7 +159,8 @@ SECTIONS: Final[Mapping[str, tuple[Option, ...]]] = {
         Option("route", "program.routes", "routes", "NAME[/PATH]:PORT", scope="both",
                needs=f.ROUTES,
                help="publish this HTTP port by HTTPS under a host name, such as "
-               "shop.example.org:8000 or shop.example.org/api:8000; needs muster ingress enable"),
+               "shop.example.org:8000, shop.example.org/api:8000 or '*.example.org:8000'; needs "
+               "muster ingress enable"),
         Option("redirect", "program.redirects", "redirects", "NAME=TARGET", scope="both",
                needs=f.ROUTE_RULES,
                help="redirect a host name, with path and query, as in www.example.org=example.org"),

@@ -512,7 +512,8 @@ class Task(Record, frozen=True, kw_only=True):
 
 class Route(Record, frozen=True, kw_only=True):
     """The ingress passes requests for the host `name` to this `port`. In a group, it is a port of
-    this `member`. With a `path` such as "/api", it passes only those for that path and below."""
+    this `member`. With a `path` such as "/api", it passes only those for that path and below.
+    The name "*.example.org" stands for each name with one more label that has no route itself."""
 
     name: str
     port: PortNumber

@@ -16,6 +16,7 @@ from muster_protocol.programs.ingress import is_issuer
 from muster_protocol.programs.options import ROWS
 from muster_protocol.programs.postgres.declaration import is_database
 from muster_protocol.programs.records import INGRESS_COMMAND, Program, Task
+from muster_protocol.programs.routes import is_wildcard, prefixes_of
 
 ACCEPTED_EARLY: Final = (features.GROUPS, features.SCHEDULING)
 """These are accepted once all members know them, even while the cluster version is held back."""
@@ -59,6 +60,7 @@ def _uses() -> Iterator[_Use]:
     yield features.MEMBERS, "a member outside its group's `network`", _mixes_networks
     yield features.ROUTES, "the ingress", lambda p: p.task.command == INGRESS_COMMAND
     yield features.ROUTE_RULES, "a route with a path", lambda p: any(x.path for x in p.routes)
+    yield features.WILDCARDS, "a wildcard name", lambda p: any(map(is_wildcard, prefixes_of(p)))
     yield features.FRONTS, "the ingress on every host", _belongs_to_fronts
     yield features.POSTGRES, "a database", is_database
     yield features.PINNED_IMAGES, "its image", lambda p: is_pinned(p.task)

@@ -3,12 +3,15 @@
 A routed container gets a host port that no other program in the cluster has. So any number of
 containers may listen on the same port inside, and an outdated address of a backend never leads to
 another site. Routes belong to the `Program`, so a further name for the same port restarts nothing.
+
+A wildcard such as `*.example.org` is a name like any other, with its own paths and lists. Each
+request belongs to one name (`routed_name`), and the rules of other names do not apply to it.
 """
 
 from __future__ import annotations
 
 import zlib
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Container, Iterable, Iterator, Mapping
 from typing import Final
 
 from msgspec.structs import replace
@@ -77,6 +80,20 @@ def prefixes_of(program: Program) -> list[str]:
     return [*(route.prefix for route in program.routes), *program.redirects]
 
 
+def is_wildcard(prefix: str) -> bool:
+    return prefix.startswith("*.")
+
+
+def routed_name(host: str, names: Container[str]) -> str:
+    """The one of these names that gets the requests for a host; "" if none does. An exact name
+    comes first. As in a certificate, a wildcard stands for exactly one label."""
+    return next((each for each in (host, wildcard_for(host)) if each in names), "")
+
+
+def wildcard_for(host: str) -> str:
+    return f"*.{host.partition('.')[2]}"
+
+
 def has_rules(program: Program) -> bool:
     """Whether it uses something that the ingress of release 0.5.0 would ignore."""
     proxies = program.trusted_proxies or program.tcp_balancers
@@ -137,9 +154,11 @@ def check_names(
         raise UsageError(f"a cluster has at most {ROUTES_MAX} routes: remove some first")
     targets = {name: to for _, other in others for name, to in other.redirects.items()}
     paths = [prefix for prefix in (*owners, *prefixes_of(program)) if "/" in prefix]
+    names = {prefix.partition("/")[0] for prefix in (*owners, *prefixes_of(program))}
+    targets = {name: _as_routed(to, names) for name, to in (targets | program.redirects).items()}
     targets = {
         name: to
-        for name, to in (targets | program.redirects).items()
+        for name, to in targets.items()
         if not any(f"{to}/".startswith(f"{path}/") for path in paths)  # it ends at that route
     }
     for name in program.redirects:
@@ -147,10 +166,16 @@ def check_names(
             raise UsageError(f"the redirect of {name} leads back to that name")
 
 
+def _as_routed(target: str, names: Container[str]) -> str:
+    """The target of a redirect, with the name that gets its requests."""
+    host, slash, path = target.partition("/")
+    return (routed_name(host.removesuffix(":443"), names) or host) + slash + path
+
+
 def _returns_to(name: str, targets: Mapping[str, str]) -> bool:
     at = name
     for _ in targets:
-        at = targets.get(at, "").partition("/")[0].removesuffix(":443")
+        at = targets.get(at, "").partition("/")[0]
         if at in (name, ""):
             break
     return at == name

@@ -12,6 +12,7 @@ from muster_protocol.health.problems import Problem
 from muster_protocol.programs import ingress
 from muster_protocol.programs.conditions import Down, condition_of
 from muster_protocol.programs.ingress import NameReport
+from muster_protocol.programs.routes import is_wildcard
 from muster_protocol.scheduler.overview import Overview, RouteView, program_conditions
 from muster_protocol.types import Severity
 from muster_protocol.units import rounded_duration
@@ -135,7 +136,13 @@ def _of_certificate(view: RouteView, overview: Overview, wall: float) -> Problem
     fix = "check that the name points to the ingress; muster logs ingress"
     if _has_issuer(overview):
         fix = "check that the name points to the ingress, with port 80 open; muster ingress retry"
-    if not report.expires:
+    if is_wildcard(name) and name not in overview.ingress.names:
+        text = f"{name} is not served yet"
+        fix = "if this lasts, the ingress is of an earlier release: muster restart ingress"
+    elif is_wildcard(name) and not report.expires:
+        text = f"{name} has no certificate: a wildcard needs muster ingress enable --certificate"
+        fix = "repeat that command with --replace, and with the files of a certificate for it"
+    elif not report.expires:
         text = f"{name} has no certificate yet"
     elif left_s <= 0:
         text = f"the certificate of {name} has expired"

@@ -27,6 +27,7 @@ from muster_protocol.control.routes import (
 from muster_protocol.errors import Refused
 from muster_protocol.programs import ingress
 from muster_protocol.programs.records import record_bytes
+from muster_protocol.programs.routes import is_wildcard
 from muster_protocol.scheduler.overview import RouteView
 from muster_protocol.scheduler.route_problems import ingress_outage, names_with_rules, problems_of
 from muster_protocol.types import Severity
@@ -63,7 +64,8 @@ class RouteHandlers(LeaderHandlers):
         withheld = names_with_rules(overview.routes) if params.list_receipt is None else ()
         rows = [row for row in self._rows(overview.routes) if row.name not in withheld]
         return BackendsResult(
-            routes=rows,
+            routes=[row for row in rows if not is_wildcard(row.name)],
+            wildcards=tuple(row for row in rows if is_wildcard(row.name)),
             nodes=nodes,
             source=self._node.address.host,
             stamp=overview.stamp,

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from muster_protocol.programs.records import Program, Route, Task
-from muster_protocol.programs.routes import covers, prefixes_of, targets_of
+from muster_protocol.programs.routes import covers, is_wildcard, prefixes_of, targets_of, wildcard_for
 from muster_protocol.programs.rules.broken import broken_if, first_broken, first_reason, repeated
 
 LABEL: Final = r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?"
@@ -23,11 +23,20 @@ def why_no_host_name(name: str) -> str:
     is_valid = len(name) <= NAME_CHARACTERS_MAX and re.fullmatch(rf"({LABEL}\.)*{LABEL}", name)
     advice = first_broken(
         (not name.isascii(), "write it in Punycode, as in xn--bcher-kva.example"),
-        ("*" in name, "list each name, without a wildcard"),
+        ("*" in name, "a wildcard begins a routed name, as in *.example.org, and fits nowhere else"),
         (not is_valid, "write one such as shop.example.org"),
         (name.rpartition(".")[2].isdigit(), "an IP address cannot be routed"),
     )
     return advice and f"{name!r} is no host name: {advice}"
+
+
+def _why_no_routed_name(name: str) -> str:
+    """Clients accept no certificate for a wildcard below a single label."""
+    if not is_wildcard(name):
+        return why_no_host_name(name)
+    if "." not in name[2:]:
+        return f"{name!r} is no host name: two labels follow a wildcard, as in *.example.org"
+    return why_no_host_name(f"x{name[1:]}").replace("x.", "*.", 1)
 
 
 def why_no_network(text: str) -> str:
@@ -51,15 +60,15 @@ def _reasons(program: Program) -> Iterator[str]:
     prefixes = prefixes_of(program)
     yield from (_why_no_route(program.task, route) for route in program.routes)
     for name, target in program.redirects.items():
-        yield "only a whole host name can be redirected" if "/" in name else why_no_host_name(name)
+        yield "only a whole host name can be redirected" if "/" in name else ""
+        yield _why_no_routed_name(name)
         yield _why_no_target(target)
     if twice := repeated(prefixes):
         yield f"{twice} has two routes: keep one"
     for prefix, networks in program.allow_from.items():
         name, slash, path = prefix.partition("/")
-        yield why_no_host_name(name) or _why_no_path(slash + path)
-        if not any(covers(each, prefix) for each in prefixes):
-            yield f"`allow-from` names {prefix}, but no route of this program includes that"
+        yield _why_no_routed_name(name) or _why_no_path(slash + path)
+        yield _why_not_routed(prefix, prefixes)
         yield "" if networks else f"`allow-from` names no network for {prefix}"
         yield from map(why_no_network, networks)
     yield from map(why_no_network, (*program.trusted_proxies, *program.tcp_balancers))
@@ -68,6 +77,14 @@ def _reasons(program: Program) -> Iterator[str]:
             yield f"with {proxy} as a trusted proxy, all visitors could choose their addresses"
         for balancer in filter(proxy.overlaps, map(ipaddress.ip_network, program.tcp_balancers)):
             yield f"{balancer} cannot be trusted: a TCP balancer passes its clients' headers on"
+
+
+def _why_not_routed(restricted: str, prefixes: list[str]) -> str:
+    if any(covers(each, restricted) for each in prefixes):
+        return ""
+    if any(covers(each, wildcard_for(restricted)) for each in prefixes):
+        return f"`allow-from` names {restricted}, which only a wildcard routes: add its own route"
+    return f"`allow-from` names {restricted}, but no route of this program includes that"
 
 
 def _why_no_path(path: str) -> str:
@@ -94,7 +111,7 @@ def _why_no_route(task: Task, route: Route) -> str:
         return "the whole group has no `route`: write that for the member that listens"
     container = target.container
     return first_broken(
-        broken_if(why_no_host_name(route.name) or _why_no_path(route.path)),
+        broken_if(_why_no_routed_name(route.name) or _why_no_path(route.path)),
         (
             target.once or target.where or target.agent or target.is_mount,
             "only a service, a container or a member that keeps running has a `route`",
