@@ -68,8 +68,10 @@ class Files(NamedTuple):
     acme_root: Path | None = None
 
 
-def of_single(settings: Settings, files: Files, ask_port: int, modules: Sequence[str]) -> Json:
-    """It orders and serves. `modules`: those of the installed Caddy."""
+def of_single(
+    settings: Settings, files: Files, ask_port: int, modules: Sequence[str], *, also_on: str = ""
+) -> Json:
+    """It orders and serves. `modules`: those of the installed Caddy. `also_on`: a second IP."""
     challenges = {
         "bind_host": settings.listen,
         "http": {"alternate_port": settings.http_port},
@@ -77,6 +79,9 @@ def of_single(settings: Settings, files: Files, ask_port: int, modules: Sequence
     }
     automation = {"policies": list(_policies(settings, files, challenges, own={}))}
     http = _serving(settings, ask_port) | {"grace_period": GRACE_PERIOD}
+    if also_on:
+        http["servers"]["http"]["listen"].append(str(Address(also_on, settings.http_port)))
+        http["servers"]["https"]["listen"].append(str(Address(also_on, settings.https_port)))
     return _whole(files, http, automation | _asking(ask_port, modules))
 
 

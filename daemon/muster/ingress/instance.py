@@ -38,6 +38,7 @@ class Instance:
         settings = msgspec.json.decode(content, type=ingress.Settings)
         listen = os.environ.get(ingress.LISTEN_VARIABLE, settings.listen)
         self.settings = replace(settings, listen=listen)
+        self.second_listen = os.environ.get(ingress.SECOND_LISTEN_VARIABLE, "")
         acme_root = files / ingress.ACME_ROOT_FILE
         self.acme_root = acme_root if acme_root.exists() else None
         secrets = os.environ.get("MUSTER_SECRETS")

@@ -32,7 +32,9 @@ class Single(Controller):
         await trio.to_thread.run_sync(storage.repair_all, instance.storage)
         await trio.to_thread.run_sync(accounts.prepare_accounts, instance.storage, self._settings)
         files = caddy.Files(instance.storage, instance.given, instance.acme_root)
-        config = caddy.of_single(self._settings, files, ask_port, await caddy_modules())
+        config = caddy.of_single(
+            self._settings, files, ask_port, await caddy_modules(), also_on=instance.second_listen
+        )
         self._caddy = await self._children.start_caddy(config, self._probes.read_log)
         self._nursery.start_soon(self._probe)
 

@@ -104,9 +104,9 @@ class Admission(msgspec.Struct, eq=False, kw_only=True):
         return reason, runs_unit
 
     def _why_not_here(self, task: Task) -> str:
-        allowed = self.section.addresses
-        if task.address and (reason := self.addresses.why_not(task.address, allowed)):
-            return reason
+        for address in task.addresses:
+            if reason := self.addresses.why_not(address, self.section.addresses):
+                return reason
         for limit, value in (("memory", task.memory_bytes_max), ("cpu", task.cpus_max)):
             if value and limit not in self.drivers.processes.limits:
                 return f"it cannot limit {limit}: that needs a worker under systemd, and cgroup v2"

@@ -195,11 +195,13 @@ class IngressDriver(CommandDriver):
         runs_here = self.host.is_running(check.name) or ingress.is_issuer(check.task)
         if check.name == ingress.FRONT and not is_own_host(settings.local_address):
             return Plain(f"it lacks the address {settings.listen}: leave out --listen")
-        why_not = partial(why_no_ingress, command, settings, runs_here=runs_here)
+        second = _second_ip(check.task)
+        why_not = partial(why_no_ingress, command, settings, runs_here=runs_here, also_on=second)
         return Plain(await trio.to_thread.run_sync(why_not, abandon_on_cancel=True))
 
     def _completed(self, command: ProcessSpec, instance: OrderedInstance) -> ProcessSpec:
         instance.variables[ingress.LISTEN_VARIABLE] = self._settings(instance.run.task).listen
+        instance.variables[ingress.SECOND_LISTEN_VARIABLE] = _second_ip(instance.run.task)
         role = (ingress.ISSUER_ARGUMENT,) if ingress.is_issuer(instance.run.task) else ()
         return with_variables(ingress_command(command, *role), instance)
 
@@ -216,6 +218,10 @@ class IngressDriver(CommandDriver):
         if settings.listen == ingress.CLUSTER_ADDRESS:
             return replace(settings, listen=self.host.commands.host_address)
         return settings
+
+
+def _second_ip(task: Task) -> str:
+    return task.second_address.partition("/")[0]
 
 
 class PostgresDriver(CommandDriver):

@@ -113,6 +113,7 @@ CURRENT_URLS = Feature("the cluster changes database passwords, and keeps their 
 CHECKED_DRAINS = Feature("the leader undoes a drain that leaves a database without commits", 8)
 CONVERSIONS = Feature("the leader adds or drops the `--everywhere` of the ingress", 8)
 WILDCARDS = Feature("routes and redirects for names such as `*.example.org`", 8)
+DUAL_STACK = Feature("an IPv4 and an IPv6 `--address` for the ingress", 8, 8)
 
 STOP_REQUESTS = Feature("asking the leader whether a node may stop", peer_version=1)
 CANCELLED_CALLS = Feature("`CancelCall`", peer_version=3)

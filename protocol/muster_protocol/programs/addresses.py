@@ -9,20 +9,20 @@ and a note says so.
 from __future__ import annotations
 
 import collections
+import itertools
 from collections.abc import Mapping
 
 from muster_protocol.errors import UsageError
-from muster_protocol.programs.host_ports import floating_ip, parsed, published_ports
+from muster_protocol.programs.host_ports import floating_ips, parsed, published_ports
 from muster_protocol.programs.records import Program
-from muster_protocol.types import parse_interface
 
 
 def address_conflicts(programs: Mapping[str, Program]) -> dict[str, list[str]]:
     """The programs whose address others have, too, each with the names of those others."""
     owners = collections.defaultdict(list)
     for name, program in programs.items():
-        if program.task.address:
-            owners[parse_interface(program.task.address).ip].append(name)
+        for address in floating_ips(program.task):
+            owners[address].append(name)
     return {
         name: [other for other in names if other != name]
         for names in owners.values()
@@ -41,7 +41,8 @@ def _foreign_ports(name: str, programs: Mapping[str, Program]) -> list[tuple[str
         for owner, other in pairs
         if tasks[owner].address and not tasks[owner].where
         for port in parsed(published_ports(tasks[other]))
-        if port.address == floating_ip(tasks[owner]) != floating_ip(tasks[other])
+        if port.address in floating_ips(tasks[owner])
+        if port.address not in floating_ips(tasks[other])
     ]
 
 
@@ -54,8 +55,9 @@ def check_address(name: str, programs: Mapping[str, Program], before: Program | 
             raise UsageError(
                 f"{address} belongs to {owner}, so {other} cannot publish a port on it"
             )
-    if before is not None and before.task.address == programs[name].task.address:
+    task = programs[name].task
+    if before is not None and before.task.addresses == task.addresses:
         return
-    if others := address_conflicts(programs).get(name):
-        address = floating_ip(programs[name].task)
-        raise UsageError(f"{address} belongs to {others[0]}: an address can be on one host only")
+    for address, other in itertools.product(floating_ips(task), programs):
+        if other != name and address in floating_ips(programs[other].task):
+            raise UsageError(f"{address} belongs to {other}: an address can be on one host only")

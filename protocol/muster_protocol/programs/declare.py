@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from muster_protocol.errors import UsageError
 from muster_protocol.programs import ingress
-from muster_protocol.programs.host_ports import floating_ip
+from muster_protocol.programs.host_ports import floating_ips
 from muster_protocol.programs.member_jobs import last_started
 from muster_protocol.programs.options import ROWS
 from muster_protocol.programs.postgres.declaration import check_database
@@ -190,11 +190,11 @@ def check_no_overlap(name: str, programs: Mapping[str, Program], before: Program
 
 
 def exclusive_claims(program: Program) -> tuple[str, ...]:
-    """The address and the units of a program, as far as only one host may have them at a time."""
+    """The addresses and the units of a program, as far as only one host may have them at a time."""
     task = program.task
-    address = [floating_ip(task)] if task.address else []
+    addresses = floating_ips(task)
     is_single = program.replicas == 1 and not program.everywhere
-    return (*address, *sorted(_units(task) if is_single and (task.unit or task.members) else ()))
+    return (*addresses, *sorted(_units(task) if is_single and (task.unit or task.members) else ()))
 
 
 def _units(task: Task) -> set[str]:

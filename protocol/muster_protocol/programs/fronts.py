@@ -2,7 +2,7 @@
 
     ingress           the *issuer*: it keeps the volume, orders all certificates, and publishes them
     ingress-front     a *front* on each host: it serves all routes with the published certificates
-    ingress-address   the floating address, on a host whose front answers its health path
+    ingress-address   the floating addresses, on a host whose front answers its health path
 
 The published certificates are secret files of the fronts, so they are sealed, follow a rotation of
 the cluster's secret, and go with that program.
@@ -58,7 +58,7 @@ class Index(Record, frozen=True, kw_only=True):
 
 def declarations(single: Program) -> dict[str, Program]:
     """The programs that take the place of this `ingress.declaration`."""
-    task = replace(single.task, address="")
+    task = replace(single.task, address="", second_address="")
     settings = ingress.settings_of(task)
     stop_s = settings.drain_s + REQUESTS_TIMEOUT_S + task.stop_within_s
     front = replace(task, data="", stop_within_s=stop_s)
@@ -71,7 +71,8 @@ def declarations(single: Program) -> dict[str, Program]:
     }
     if address := single.task.address:
         where = ("/bin/sh", "-c", f"{FRONT_CHECK} {settings.health_url}")
-        task = Task(address=address, user=task.user, where=where)
+        second = single.task.second_address
+        task = Task(address=address, second_address=second, user=task.user, where=where)
         programs[ingress.ADDRESS] = Program(task=task, on=single.on)
     return programs
 

@@ -32,7 +32,8 @@ def _ingress_ports(task: Task) -> list[str]:
     ports = settings.http_port, settings.https_port
     if settings.listen == CLUSTER_ADDRESS:
         return [f"{port}:{port}" for port in ports]
-    return [f"{Address(settings.listen, port)}:{port}" for port in ports]
+    hosts = settings.listen, *floating_ips(task)[1:]
+    return [f"{Address(host, port)}:{port}" for host in hosts for port in ports]
 
 
 def published_ports(task: Task) -> tuple[str, ...]:
@@ -60,6 +61,11 @@ def parsed(texts: Iterable[str]) -> list[Published]:
 def floating_ip(task: Task) -> str:
     """The floating address as `Published.address` spells it; "" if there is none."""
     return str(parse_interface(task.address).ip) if task.address else ""
+
+
+def floating_ips(task: Task) -> list[str]:
+    """The same for all its addresses."""
+    return [str(parse_interface(each).ip) for each in task.addresses]
 
 
 def binds_its_address(task: Task) -> bool:

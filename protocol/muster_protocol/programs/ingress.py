@@ -52,6 +52,9 @@ CLUSTER_ADDRESS: Final = "cluster"
 LISTEN_VARIABLE: Final = "MUSTER_INGRESS_LISTEN"
 """The worker sets it to that address."""
 
+SECOND_LISTEN_VARIABLE: Final = "MUSTER_INGRESS_SECOND_LISTEN"
+"""The worker sets it to the IP of `Task.second_address`, on which the ingress listens, too."""
+
 HEALTH_PATH: Final = "/.well-known/muster-ingress"
 """On the HTTP port. HAProxy answers it through Caddy, so the check fails if either hangs."""
 
@@ -189,6 +192,7 @@ def declaration(
     volume: str,
     acme_root: bytes,
     on: tuple[str, ...],
+    second_address: str = "",
 ) -> Program:
     """The program of `muster ingress enable`."""
     files = {SETTINGS_FILE: msgspec.json.encode(settings), ACME_ROOT_FILE: acme_root}
@@ -197,6 +201,7 @@ def declaration(
         user=user,
         directory="/",
         address=address,
+        second_address=second_address,
         data=volume,
         may=GRANTS,
         files=tuple(ConfigFile(path=path, content=each) for path, each in files.items() if each),

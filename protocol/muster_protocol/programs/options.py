@@ -331,6 +331,7 @@ TABLE_OPTIONS: Final = (
     Option("await-health", "task.awaits_health", "flag", scope="member", needs=f.STACKS),
     Option("trusted-proxy", "program.trusted_proxies", "networks", needs=f.ROUTE_RULES),
     Option("tcp-balancer", "program.tcp_balancers", "networks", needs=f.ROUTE_RULES),
+    Option("second-address", "task.second_address", needs=f.DUAL_STACK),
     # `muster export` writes these, so that its output needs no other file and starts nothing.
     Option("inline-file", "", "files", scope="both"),
     Option("stored-code", "", "digest"),

@@ -418,6 +418,13 @@ class Task(Record, frozen=True, kw_only=True):
     sets `once` with it."""
     schedule: MemberSchedule | None = None
     """This member is a cron job. It does not start with its group."""
+    second_address: str = ""
+    """For the ingress: an IPv6 address that moves together with its IPv4 `address`."""
+
+    @property
+    def addresses(self) -> tuple[str, ...]:
+        """All its floating addresses: `address`, then `second_address`."""
+        return tuple(filter(None, (self.address, self.second_address)))
 
     @property
     def gpus(self) -> int:

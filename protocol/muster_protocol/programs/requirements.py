@@ -49,6 +49,7 @@ def _unknown_to(worker_version: int) -> tuple[_Use, ...]:
 
 def _uses() -> Iterator[_Use]:
     yield features.BLOBS, "code of more than 256 KiB", lambda p: _has_large_code(p.task)
+    yield features.DUAL_STACK, "a second address", lambda p: p.task.second_address
     for option in ROWS:
         if option.needs is not None:
             name = f"--{option.key}" if option.help else f"`{option.key or option.field}`"

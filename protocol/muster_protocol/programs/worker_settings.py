@@ -38,8 +38,7 @@ def is_covered(key: str, needed: str, present: Sequence[str]) -> bool:
 def _of_task(task: Task) -> Iterator[Entry]:
     yield from _of_workload(task)
     yield from (("data", directory) for directory in task.volume)
-    if task.address:
-        yield "addresses", task.address
+    yield from (("addresses", address) for address in task.addresses)
     if task.health is not None and task.health.command and task.container is None:
         yield "users", task.user
 

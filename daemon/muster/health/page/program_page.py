@@ -105,7 +105,7 @@ def _facts(program: Program) -> dict[str, str]:
         "Image": _image(task.container),
         "Unit": task.unit,
         "Schedule": program.cron and f"{program.cron} ({program.zone})",
-        "Address": task.address,
+        "Address": ", ".join(task.addresses),
         "Ports": ", ".join(published or map(str, program.ports.values())),
     }
 

@@ -93,7 +93,7 @@ def entrances(row: ProgramRow) -> str:
     names = [route.prefix for route in row.program.routes]
     if len(names) > ROUTES_SHOWN:
         names[ROUTES_SHOWN:] = [f"{len(names) - ROUTES_SHOWN} more"]
-    return ", ".join(filter(None, (*names, row.program.task.address)))
+    return ", ".join((*names, *row.program.task.addresses))
 
 
 def kind_of(row: ProgramRow) -> str:

@@ -17,6 +17,7 @@ from muster_protocol.errors import UsageError
 
 if TYPE_CHECKING:
     import argparse
+    from collections.abc import Sequence
 
     from muster_protocol.programs.ingress import Settings
     from muster_protocol.programs.records import Program
@@ -47,7 +48,11 @@ def _arguments(parser: Parser) -> None:
         help="serve on each host, behind several DNS records, a load balancer or --address",
     )
     options: dict[str, tuple[str, str, dict[str, Any]]] = {
-        "address": ("A/P", "floating IP to which the host names point", {}),
+        "address": (
+            "A/P",
+            "floating IP to which the host names point; repeat it for IPv4 and IPv6 together",
+            {"action": "append"},
+        ),
         "listen": (
             "IP",
             (
@@ -123,12 +128,14 @@ def _declared(
     from muster.ingress.commands import pem_files
     from muster_protocol.programs import fronts, ingress
 
-    settings = _settings(args)
+    address, second_address = _addresses(args.address or (), context)
+    settings = _settings(args, address)
     chains = pem_files.served_chains(args.certificate or (), context.terminal.note)
     secrets = {f"certificate-{number}.pem": each for number, each in enumerate(chains, start=1)}
     program = ingress.declaration(
         settings,
-        address=args.address or "",
+        address=address,
+        second_address=second_address,
         user=args.user or ingress.USER,
         volume=args.data or ingress.VOLUME,
         acme_root=pem_files.roots(args.acme_root) if args.acme_root else b"",
@@ -143,7 +150,16 @@ def _declared(
     return fronts.declarations(program) if args.everywhere else {ingress.NAME: program}, secrets
 
 
-def _settings(args: argparse.Namespace) -> Settings:
+def _addresses(given: Sequence[str], context: Context) -> tuple[str, str]:
+    """`Task.address` and `Task.second_address`. The last one of each IP version counts."""
+    by_version = {6 if ":" in each else 4: each for each in given}
+    if len(set(given)) > len(by_version):
+        context.terminal.note("--address is repeated for one IP version: the last value counts")
+    first, second, *_ = *(by_version[each] for each in sorted(by_version)), "", ""
+    return first, second
+
+
+def _settings(args: argparse.Namespace, address: str) -> Settings:
     from muster_protocol.programs import ingress
 
     if args.drain is not None and not (args.everywhere and 1 <= args.drain <= 300):
@@ -155,7 +171,7 @@ def _settings(args: argparse.Namespace) -> Settings:
     given = {key: getattr(args, key) for key in ("http_port", "https_port", "acme", "email")}
     given |= {"wait_s": args.wait, "drain_s": args.drain}
     settings = ingress.Settings(
-        listen=_listen(args),
+        listen=_listen(args, address),
         internal=tuple(args.internal or ()),
         **{key: value for key, value in given.items() if value},
     )
@@ -163,13 +179,13 @@ def _settings(args: argparse.Namespace) -> Settings:
     return settings
 
 
-def _listen(args: argparse.Namespace) -> str:
+def _listen(args: argparse.Namespace, address: str) -> str:
     if args.everywhere and not args.listen:
         return "0.0.0.0"  # noqa: S104 (visitors come to any address; Caddy adds IPv6)
-    if bool(args.address) == bool(args.listen):
+    if bool(address) == bool(args.listen):
         hint = "muster ingress enable --address 192.0.2.80/24, or --everywhere"
         raise Misused("name a floating IP with --address, or a fixed one with --listen", hint)
-    return str(args.listen or args.address.partition("/")[0])
+    return str(args.listen or address.partition("/")[0])
 
 
 def _retry(context: Context) -> int:

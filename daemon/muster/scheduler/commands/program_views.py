@@ -221,13 +221,16 @@ def what(program: Program | None) -> str:
     task = program.task
     if is_pool(task) or is_pool_queue(task):
         return "pool" if is_pool(task) else "queue of a pool"
-    return _short(_workload_text(task), VALUE_SHOWN)
+    text = _workload_text(task)
+    return text if task.second_address else _short(text, VALUE_SHOWN)
 
 
 def _workload_text(task: Task) -> str:
     match workload_of(task):
-        case Command() | Ingress():
+        case Command():
             return shlex.join(task.command)
+        case Ingress():
+            return " at ".join(filter(None, (*task.command, " and ".join(task.addresses))))
         case Container(image=image):
             return shlex.join((image, *task.command))
         case Unit(name):
@@ -237,7 +240,7 @@ def _workload_text(task: Task) -> str:
         case Group():
             return ", ".join(task.member_names)
         case Address():
-            return task.address
+            return " and ".join(task.addresses)
 
 
 def _short(text: str, length: int) -> str:
@@ -353,9 +356,9 @@ def _up(row: ProgramRow) -> list[Block]:
         if not instance.node
     ]
     is_only_address = row.program is not None and is_address(row.program.task)
-    text = (
-        f"{what(row.program)} is on {hosts}" if is_only_address else f"{row.name} runs on {hosts}"
-    )
+    verb = "are" if row.program is not None and row.program.task.second_address else "is"
+    subject = f"{what(row.program)} {verb}" if is_only_address else f"{row.name} runs"
+    text = f"{subject} on {hosts}"
     return [Styled(text, "good"), *notes, *_unpinned(row.program), *_unchecked(row)]
 
 
@@ -468,7 +471,7 @@ def _outline(program: Program) -> str:
     parts = [", ".join(members) or what(program)]
     if task.data:
         parts.append(f"data in {', '.join(task.volume)}")
-    if task.address and not is_address(task):
+    if task.address and not isinstance(workload_of(task), Address | Ingress):
         parts.append(f"address {task.address}")
     if task.may:
         parts.append(f"may {', '.join(task.may)}")

@@ -5,8 +5,8 @@ renews it. So this host loses the address in time even if everything else here h
 are whole seconds, and the kernel may be a second late. So they are rounded down, and leave the
 kernel that second before the address starts elsewhere. Under a short lease, a lifetime is 1 s.
 
-Somebody may have given the address to another machine, too. So the worker probes for it by ARP from
-time to time. It has no such probe for IPv6.
+Somebody may have given the address to another machine, too. So the worker probes for it from time
+to time, by ARP or by a neighbour solicitation.
 
 Each address has the tag `OURS` (Linux 5.18), by which a new worker finds the addresses that the
 last one has left behind.
@@ -66,6 +66,11 @@ IFF_RUNNING: Final = 0x40
 ETHERNET: Final = 1
 ARP: Final = 0x0806
 ALL_NODES: Final = "ff02::1"
+SOLICITED_NODES: Final = bytes.fromhex("ff0200000000000000000001ff")
+SOLICITATION: Final = 135
+ADVERTISEMENT: Final = 136
+TARGETS_MAC: Final = b"\x02\x01"
+"""The type and length of the option with the hardware address in an advertisement."""
 
 
 class HeldAddress(msgspec.Struct):
@@ -166,8 +171,9 @@ class Addresses:
         """Probe periodically for an address that this host holds. `on_conflict` gets the hardware
         address of another machine that has it, and "" when none does any more. Errors: OSError."""
         reported = ""
-        while (held := self._held.get(address)) is not None and held.interface.version == 4:
-            other = await _other_owner(held, clock)
+        while (held := self._held.get(address)) is not None:
+            probe = _other_owner if held.interface.version == 4 else _other_ipv6_owner
+            other = await probe(held, clock)
             if other != reported:
                 reported = other
                 on_conflict(other)
@@ -246,6 +252,24 @@ async def _other_owner(held: HeldAddress, clock: Clock) -> str:
     return ""
 
 
+async def _other_ipv6_owner(held: HeldAddress, clock: Clock) -> str:
+    """The same for IPv6. The reply to a multicast names its sender (RFC 4861, 7.2.4)."""
+    ip = held.interface.packed
+    ours = _hardware_addresses()
+    group = socket.inet_ntop(socket.AF_INET6, SOLICITED_NODES + ip[13:])
+    with trio.socket.socket(socket.AF_INET6, socket.SOCK_RAW, socket.IPPROTO_ICMPV6) as icmp:
+        icmp.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_MULTICAST_HOPS, 255)
+        icmp.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_MULTICAST_LOOP, 0)
+        await icmp.sendto(struct.pack("!B7x", SOLICITATION) + ip, (group, 0, 0, held.device))
+        with clock.move_on_after(PROBE_TIMEOUT_S):
+            while True:
+                packet = await icmp.recv(FRAME_BYTES)
+                is_reply = packet[0] == ADVERTISEMENT and packet[8:26] == ip + TARGETS_MAC
+                if is_reply and packet[26:32].hex(":") not in ours:
+                    return packet[26:32].hex(":")
+    return ""
+
+
 def _hardware_addresses() -> list[str]:
     """Those of this host's network cards."""
     return [path.read_text().strip() for path in Path("/sys/class/net").glob("*/address")]
@@ -254,4 +278,4 @@ def _hardware_addresses() -> list[str]:
 def _advertisement(ip: bytes, mac: bytes) -> bytes:
     """An unsolicited neighbour advertisement, which replaces what others know (RFC 4861, 4.4)."""
     override = 0x20000000
-    return struct.pack("!BBHI", 136, 0, 0, override) + ip + b"\x02\x01" + mac
+    return struct.pack("!BBHI", ADVERTISEMENT, 0, 0, override) + ip + TARGETS_MAC + mac

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import AsyncIterator, Callable, Sequence
+from functools import partial
 from typing import Final
+
+import trio
 
 from muster.base.logs import Logger
 from muster.base.world import Clock
@@ -14,6 +17,7 @@ from muster.worker.instances import CannotStart, OrderedInstance
 from muster.worker.output.logs import InstanceLog
 from muster_protocol.programs.failover import SHORT_LEASE_S
 from muster_protocol.programs.host_ports import binds_its_address
+from muster_protocol.programs.records import Task
 from muster_protocol.store.leases import LEASE_S
 
 POLL_INTERVAL_S: Final = 0.05
@@ -54,32 +58,34 @@ class HeldAddresses:
 
     def _refresh(self) -> None:
         for instance in self._holders:
-            try:
-                self._hold(instance.run.task.address)
-            except CannotStart as error:  # the kernel deletes the address at the old time
-                self._logger.warning("address.not-renewed", name=instance.run.name, why=str(error))
+            name = instance.run.name
+            for address in instance.run.task.addresses:
+                try:
+                    self._hold(address)
+                except CannotStart as error:  # the kernel deletes the address at the old time
+                    self._logger.warning("address.not-renewed", name=name, why=str(error))
 
     @contextlib.asynccontextmanager
     async def of(self, instance: OrderedInstance, allowed: Sequence[str]) -> AsyncIterator[None]:
         """Hold the address of an instance from before its start until its processes have ended. One
         on trial gets it later, from `watch`, or has it closed until then. Errors: CannotStart."""
-        address = instance.run.task.address
-        if address and (reason := self._addresses.why_not(address, allowed)):
-            raise CannotStart(reason)
+        task = instance.run.task
+        for address in task.addresses:
+            if reason := self._addresses.why_not(address, allowed):
+                raise CannotStart(reason)
         async with self._firewall.guarding(instance):
             try:
-                if (address and instance.may_serve.is_set()) or binds_its_address(
-                    instance.run.task
-                ):
+                if (task.address and instance.may_serve.is_set()) or binds_its_address(task):
                     self._take(instance)
-                    while not (self._addresses.has(address) or instance.stopping.is_set()):
+                    while not (self._has_all(task) or instance.stopping.is_set()):
                         await self._clock.sleep(POLL_INTERVAL_S)
                 yield
             finally:
                 if instance in self._holders:
                     self._holders.remove(instance)
-                    if all(other.run.task.address != address for other in self._holders):
-                        self._addresses.drop(address)
+                    for address in task.addresses:
+                        if all(address not in other.run.task.addresses for other in self._holders):
+                            self._addresses.drop(address)
 
     async def watch(
         self,
@@ -90,9 +96,8 @@ class HeldAddresses:
         """Give a running instance its address after its trial. Then report address conflicts:
         another machine has it, too."""
         task = instance.run.task
-        address = task.address
         if not instance.may_serve.is_set():
-            log.note(f"it gets the address {address} once it is healthy")
+            log.note(f"it gets the address {' and '.join(task.addresses)} once it is healthy")
             await instance.may_serve.wait()
         try:
             if instance not in self._holders:
@@ -102,21 +107,34 @@ class HeldAddresses:
             report_health(str(error), False)
             return
 
-        def on_conflict(other: str) -> None:
+        conflicts: dict[str, str] = {}
+
+        def on_conflict(address: str, other: str) -> None:
             reason = f"another machine has its address {address}, too: {other}" if other else ""
             log.note(reason or f"no other machine has the address {address} any more")
+            conflicts[address] = reason
             if task.health is None:  # else the next check would replace this
-                report_health(reason, True)
+                report_health("; ".join(filter(None, conflicts.values())), True)
 
-        try:
-            await self._addresses.watch_conflicts(address, on_conflict, self._clock)
-        except OSError as error:
-            log.note(f"cannot ask for other owners of {address}: {error.strerror}")
+        async def probe(address: str) -> None:
+            try:
+                notify = partial(on_conflict, address)
+                await self._addresses.watch_conflicts(address, notify, self._clock)
+            except OSError as error:
+                log.note(f"cannot ask for other owners of {address}: {error.strerror}")
+
+        async with trio.open_nursery() as nursery:
+            for address in task.addresses:
+                nursery.start_soon(probe, address)
+
+    def _has_all(self, task: Task) -> bool:
+        return all(map(self._addresses.has, task.addresses))
 
     def _take(self, instance: OrderedInstance) -> None:
         """Errors: CannotStart."""
         self._holders.append(instance)
-        self._hold(instance.run.task.address)
+        for address in instance.run.task.addresses:
+            self._hold(address)
 
     def _hold(self, address: str) -> None:
         """Errors: CannotStart."""

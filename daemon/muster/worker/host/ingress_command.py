@@ -42,17 +42,24 @@ def ingress_command(command: ProcessSpec, *arguments: str) -> ProcessSpec:
     )
 
 
-def why_no_ingress(command: ProcessSpec, settings: Settings, *, runs_here: bool) -> str:
-    """Why this host cannot run the ingress; "" if it can. Blocks."""
+def why_no_ingress(
+    command: ProcessSpec, settings: Settings, *, runs_here: bool, also_on: str = ""
+) -> str:
+    """Why this host cannot run the ingress; "" if it can. `also_on`: a second IP. Blocks."""
     path = ingress_command(command).environment["PATH"]
     if missing := [name for name in PACKAGES if shutil.which(name, path=path) is None]:
         return f"it lacks {' and '.join(missing)}: apt-get install {' '.join(missing)}"
-    if reason := _why_not_haproxy(path, command.account):
-        return reason
+    reason = _why_not_haproxy(path, command.account)
+    for listen in () if runs_here else filter(None, (settings.listen, also_on)):
+        reason = reason or _why_not_ports(replace(settings, listen=listen))
+    return reason
+
+
+def _why_not_ports(settings: Settings) -> str:
     is_ipv6 = ":" in settings.listen
     is_wildcard = settings.local_address != settings.listen
     unused = "::1" if is_ipv6 else UNUSED_ADDRESS
-    for port in () if runs_here else (settings.http_port, settings.https_port):
+    for port in (settings.http_port, settings.https_port):
         try:
             with socket.socket(socket.AF_INET6 if is_ipv6 else socket.AF_INET) as trial:
                 trial.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)

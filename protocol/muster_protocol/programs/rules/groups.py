@@ -17,6 +17,7 @@ from muster_protocol.programs.schedule import why_never, why_no_step
 
 NOT_OF_A_MEMBER: Final = {
     "address": "address",
+    "second_address": "second-address",
     "where": "where",
     "agent": "module",
     "members": "members",

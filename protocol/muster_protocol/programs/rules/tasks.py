@@ -10,8 +10,8 @@ from typing import Final
 
 from muster_protocol.base.addresses import parse_endpoint
 from muster_protocol.errors import UsageError
-from muster_protocol.programs.records import Health, Task
-from muster_protocol.programs.rules.broken import broken_if, first_broken
+from muster_protocol.programs.records import INGRESS_COMMAND, Health, Task
+from muster_protocol.programs.rules.broken import broken_if, first_broken, first_reason
 from muster_protocol.programs.rules.containers import why_no_container
 from muster_protocol.programs.rules.paths import why_no_files, why_no_volume
 from muster_protocol.types import parse_interface
@@ -89,7 +89,7 @@ def why_no_task(task: Task) -> str:
             task.health and not _is_check(task.health),
             "a health check is a URL such as http://127.0.0.1:8000/, HOST:PORT, or a command",
         ),
-    ) or (_why_no_address(task.address) if task.address else "")
+    ) or _why_no_addresses(task)
 
 
 def _why_no_command(command: Sequence[str]) -> str:
@@ -123,6 +123,21 @@ def starts_container(argv: Sequence[str]) -> bool:
         if not (is_value or word.startswith("-") or word in ("container", "compose")):
             break
     return False
+
+
+def _why_no_addresses(task: Task) -> str:
+    """Published ports, routes and DNS know one address, so other programs have no second one."""
+    reason = first_reason(map(_why_no_address, task.addresses))
+    if reason or not task.second_address:
+        return reason
+    versions = [parse_interface(each).version for each in task.addresses]
+    return first_broken(
+        (
+            not (task.where or task.command == INGRESS_COMMAND),
+            "only the ingress, or an address with `where`, has a `second-address`",
+        ),
+        (versions != [4, 6], "`second-address` is an IPv6 address beside an IPv4 `address`"),
+    )
 
 
 def _why_no_address(text: str) -> str:
