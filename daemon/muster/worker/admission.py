@@ -16,6 +16,7 @@ from muster.base.host_load import if_available
 from muster.base.mounts import mounts
 from muster.base.world import Clock
 from muster.worker.check_commands import CHECK_TIMEOUT_S
+from muster.worker.containers.routed_ports import check_destination
 from muster.worker.drivers import Drivers
 from muster.worker.health import RunCommand, try_once
 from muster.worker.host.addresses import Addresses
@@ -98,7 +99,8 @@ class Admission(msgspec.Struct, eq=False, kw_only=True):
         run_command = beside_unit if runs_unit else self.find_runner(check)
         if not reason and task.health is not None and run_command is not None:
             # A wrong check would restart a service that works.
-            failed = await try_once(task.health, self.clock, run_command)
+            via = check_destination(task, self.drivers.commands.host_address)
+            failed = await try_once(task.health, self.clock, run_command, via)
             which = f"{task.unit} runs, but its health check" if runs_unit else "the new check"
             reason = Plain(f"{which} fails: {failed}" if failed else "")
         return reason, runs_unit

@@ -19,6 +19,7 @@ from muster.worker.instances import CannotStart
 from muster_protocol.base.addresses import basic_auth_of
 from muster_protocol.errors import first_of
 from muster_protocol.programs.records import Health
+from muster_protocol.types import Address
 
 STARTUP_INTERVAL_S: Final = 1.0
 """How often a program is checked before its first success, because `muster run` waits for that."""
@@ -37,6 +38,7 @@ async def watch(
     report_health: Callable[[str, bool], None],
     has_disk_hung: Callable[[], Awaitable[bool]],
     could_restart: Callable[[], Awaitable[bool]],
+    via: Address | None = None,
 ) -> None:
     """Check a program that has just started. `report_health` gets each new result, "" if it works,
     and whether the program may keep running. If it may not, this ends.
@@ -47,13 +49,15 @@ async def watch(
     `could_restart`: whether somebody would start the program again. If not, the checks go on, and
     it keeps running. Otherwise a check that needs the network would turn a short outage of the
     network into a long one of the program.
+
+    `via`: connect to this address. The request and the messages still name the check's target.
     """
     began = clock.now()
     failures = 0
     has_worked = False
     reported = None
     while True:
-        reason = await try_once(health, clock, run_command)
+        reason = await try_once(health, clock, run_command, via)
         if reason != reported:
             report_health(reason, True)
             reported = reason
@@ -70,7 +74,9 @@ async def watch(
         await clock.sleep(max(INTERVAL_S_MIN, interval_s))
 
 
-async def try_once(health: Health, clock: Clock, run_command: RunCommand) -> str:
+async def try_once(
+    health: Health, clock: Clock, run_command: RunCommand, via: Address | None = None
+) -> str:
     """Why the program does not work; "" if it does."""
     if health.command:
         try:
@@ -79,15 +85,17 @@ async def try_once(health: Health, clock: Clock, run_command: RunCommand) -> str
             return str(error)
         last = output.splitlines()[-1:]  # curl writes its progress first, and the error last
         return ": ".join([f"exit code {code}", *last]) if code else ""
-    return await why_unreachable(health.target, clock, within_s=health.within_s)
+    return await why_unreachable(health.target, clock, within_s=health.within_s, via=via)
 
 
-async def why_unreachable(target: str, clock: Clock, *, within_s: float) -> str:
+async def why_unreachable(
+    target: str, clock: Clock, *, within_s: float, via: Address | None = None
+) -> str:
     """Why a URL or HOST:PORT does not work; "" if it does."""
     shown = re.sub("//[^/]*@", "//", target)  # without `user:password@`
     with clock.move_on_after(within_s):
         try:
-            return await _connect(target)
+            return await _connect(target, via)
         except (OSError, ValueError, trio.BrokenResourceError) as error:
             return f"{shown}: {_reason(error)}"
     return f"{shown} did not answer within {within_s:g} s"
@@ -103,14 +111,15 @@ def _reason(error: Exception) -> str:
     return str(error)
 
 
-async def _connect(target: str) -> str:
+async def _connect(target: str, via: Address | None) -> str:
     """Ask an HTTP server, or connect to HOST:PORT."""
     is_url = "://" in target
     url = urllib.parse.urlsplit(target if is_url else f"tcp://{target}")
     port = url.port or {"http": 80, "https": 443}.get(url.scheme, 0)
     if url.scheme not in ("http", "https", "tcp") or not url.hostname or not port:
         return f"{target} is neither an http or https URL nor HOST:PORT"
-    stream: trio.abc.Stream = await connect_for_check(url.hostname, port)
+    to = via or Address(url.hostname, port)
+    stream: trio.abc.Stream = await connect_for_check(to.host, to.port)
     async with stream:
         if url.scheme == "tcp":
             return ""

@@ -16,6 +16,7 @@ from muster.base.world import Clock
 from muster.worker import health
 from muster.worker.containers.options import container_name
 from muster.worker.containers.podman import Podman
+from muster.worker.containers.routed_ports import check_destination
 from muster.worker.groups.group import Group
 from muster.worker.groups.member import Member
 from muster.worker.groups.parents import Parent
@@ -137,6 +138,7 @@ class Runner(msgspec.Struct, eq=False):
                             report_health=report_health,
                             has_disk_hung=self.disk.has_hung,
                             could_restart=could_restart,
+                            via=check_destination(instance.run.task, self.commands.host_address),
                         )
                     await trio.sleep_forever()
 

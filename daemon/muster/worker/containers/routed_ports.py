@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import ipaddress
 
 from muster.base import hosts
 from muster.worker.instances import CannotStart
-from muster_protocol.programs.records import Container
+from muster_protocol.programs.health_targets import routed_target
+from muster_protocol.programs.records import Container, Task
+from muster_protocol.types import Address
 
 
 def routed_ports(container: Container, host_address: str) -> list[str]:
@@ -17,6 +20,15 @@ def routed_ports(container: Container, host_address: str) -> list[str]:
     if container.routed and host_address and _is_here(host_address):
         prefix = f"[{host_address}]:" if ":" in host_address else f"{host_address}:"
     return [f"--publish={prefix}{outside}:{inside}" for inside, outside in container.routed]
+
+
+def check_destination(task: Task, host_address: str) -> Address | None:
+    """The address that the health check of this task dials; None for its own target."""
+    host = "127.0.0.1"
+    if task.container is not None and task.container.routed and host_address:
+        with contextlib.suppress(CannotStart):  # the check then fails, and the container restarts
+            host = host_address if _is_here(host_address) else host
+    return routed_target(task, host)
 
 
 def _is_here(text: str) -> bool:
