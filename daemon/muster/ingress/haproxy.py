@@ -105,7 +105,9 @@ class Slots:
             value = "stopped" if row.is_stopped else str(self._slots.get(row.prefix, "stopped"))
             if row.redirect:
                 host, slash, path = row.redirect.partition("/")
-                value = f"https://{host}{self._port if routed_name(host, names) else ''}{slash}{path}"
+                value = (
+                    f"https://{host}{self._port if routed_name(host, names) else ''}{slash}{path}"
+                )
             yield f"route:{row.prefix}/", value
             if row.path:
                 yield f"part:{row.prefix}/", "yes"

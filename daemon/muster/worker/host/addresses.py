@@ -69,8 +69,9 @@ ALL_NODES: Final = "ff02::1"
 SOLICITED_NODES: Final = bytes.fromhex("ff0200000000000000000001ff")
 SOLICITATION: Final = 135
 ADVERTISEMENT: Final = 136
+SENDERS_MAC: Final = b"\x01\x01"
 TARGETS_MAC: Final = b"\x02\x01"
-"""The type and length of the option with the hardware address in an advertisement."""
+"""Each is the type and the length of an option with a hardware address."""
 
 
 class HeldAddress(msgspec.Struct):
@@ -254,13 +255,19 @@ async def _other_owner(held: HeldAddress, clock: Clock) -> str:
 
 async def _other_ipv6_owner(held: HeldAddress, clock: Clock) -> str:
     """The same for IPv6. The reply to a multicast names its sender (RFC 4861, 7.2.4)."""
+    with socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as raw:
+        raw.bind((socket.if_indextoname(held.device), 0))
+        _, _, _, hardware, mac = raw.getsockname()
+    if hardware != ETHERNET:
+        return ""
     ip = held.interface.packed
     ours = _hardware_addresses()
+    request = struct.pack("!B7x", SOLICITATION) + ip + SENDERS_MAC + mac
     group = socket.inet_ntop(socket.AF_INET6, SOLICITED_NODES + ip[13:])
     with trio.socket.socket(socket.AF_INET6, socket.SOCK_RAW, socket.IPPROTO_ICMPV6) as icmp:
         icmp.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_MULTICAST_HOPS, 255)
         icmp.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_MULTICAST_LOOP, 0)
-        await icmp.sendto(struct.pack("!B7x", SOLICITATION) + ip, (group, 0, 0, held.device))
+        await icmp.sendto(request, (group, 0, 0, held.device))
         with clock.move_on_after(PROBE_TIMEOUT_S):
             while True:
                 packet = await icmp.recv(FRAME_BYTES)

@@ -53,6 +53,7 @@ class Host:
     def neighbour_has(self, address: str, verb: str) -> None:
         """Add or delete an address of the neighbour."""
         command = ["ip", "address", verb, address, "dev", "eth0"]
+        command += ["nodad"] if ":" in address and verb == "add" else []
         subprocess.run([*self._network.prefix(2), *command], check=True)
 
     def neighbours_mac(self) -> str:
@@ -152,13 +153,13 @@ def test_a_host_that_cannot_have_an_address_says_why(host: Host) -> None:
     assert addresses.why_not("10.77.0.50/24", allowed) == "", "it has the address because of us"
 
 
+@pytest.mark.parametrize("moving", MOVING)
 def test_another_machine_with_the_address_is_noticed(
-    host: Host, monkeypatch: pytest.MonkeyPatch
+    host: Host, monkeypatch: pytest.MonkeyPatch, moving: str
 ) -> None:
     monkeypatch.setattr("muster.worker.host.addresses.PROBE_INTERVAL_S", 0.1)
     monkeypatch.setattr("muster.worker.host.addresses.PROBE_TIMEOUT_S", 0.2)
     addresses = Addresses()
-    moving = "10.77.0.50/24"
     addresses.hold(moving, in_s(LONG_S))
 
     async def watch() -> list[str]:
