@@ -33,7 +33,7 @@ SUBJECTS: Final = {
     "examples": "*_example banlist pg_group tutor webshop",
     "health": """alerts capacity_month diagnosis doctor* health operating reporting seeing
         status_page events metrics""",
-    "ingress": "ingress ingress_fronts ingress_rules",
+    "ingress": "ingress ingress_*",
     "joblib": "pool_data",
     "keeper": "keeper*",
     "membership": """addresses dns finding gossip* host_names members membership_* namespaces

@@ -39,6 +39,12 @@ def test_an_old_ingress_serves_no_restricted_name_and_converts(make_cluster, tmp
     wait_for(lambda: answer_of(node, "upgrade").version == NEWEST, TIMEOUT_S, "the version stays")
     sites.until_route("shop.test", lambda row: not row.problem)
 
+    sites.run("shop", 18000, "--route", "open.test:18000", "--route", "*.shop.test:18000")
+    sites.run("wiki", 18001)
+    sites.until_route("wiki.test", lambda row: not row.problem)
+    sites.until_route("*.shop.test", lambda row: "not served yet" in row.problem)
+    assert "*.shop.test" not in sites.muster("logs", "ingress")
+
     options = "--route", "open.test:18000", "--allow-from", "shop.test/admin=192.0.2.0/24"
     assert "too old" in sites.run("shop", 18000, *options, code=1)
     sites.muster("stop", "ingress")

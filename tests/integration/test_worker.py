@@ -83,6 +83,8 @@ class Leader:
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
         self._orders: tuple[Order, ...] = ()
+        self.address = ""
+        """The address that the worker's host has in the cluster."""
 
     def order(self, *orders: Order) -> None:
         """All that the worker has to do from now on."""
@@ -98,7 +100,8 @@ class Leader:
             assert isinstance(renew, WorkerRenewal)
             digest = digest_of(self._orders)
             orders = None if digest == renew.orders_digest else self._orders
-            self._connection.send(RenewalReply(renew.number, renew.session, digest, orders))
+            reply = RenewalReply(renew.number, renew.session, digest, orders, address=self.address)
+            self._connection.send(reply)
             if condition(renew):
                 return renew
         raise AssertionError("the worker has closed the connection")

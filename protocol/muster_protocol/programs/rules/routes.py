@@ -8,7 +8,13 @@ from collections.abc import Iterator
 from typing import Final
 
 from muster_protocol.programs.records import Program, Route, Task
-from muster_protocol.programs.routes import covers, is_wildcard, prefixes_of, targets_of, wildcard_for
+from muster_protocol.programs.routes import (
+    covers,
+    is_wildcard,
+    prefixes_of,
+    targets_of,
+    wildcard_for,
+)
 from muster_protocol.programs.rules.broken import broken_if, first_broken, first_reason, repeated
 
 LABEL: Final = r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?"
@@ -23,7 +29,10 @@ def why_no_host_name(name: str) -> str:
     is_valid = len(name) <= NAME_CHARACTERS_MAX and re.fullmatch(rf"({LABEL}\.)*{LABEL}", name)
     advice = first_broken(
         (not name.isascii(), "write it in Punycode, as in xn--bcher-kva.example"),
-        ("*" in name, "a wildcard begins a routed name, as in *.example.org, and fits nowhere else"),
+        (
+            "*" in name,
+            "a wildcard begins a routed name, as in *.example.org, and fits nowhere else",
+        ),
         (not is_valid, "write one such as shop.example.org"),
         (name.rpartition(".")[2].isdigit(), "an IP address cannot be routed"),
     )

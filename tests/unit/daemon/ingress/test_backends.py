@@ -9,9 +9,11 @@ from msgspec.structs import replace
 
 from muster.scheduler.commands.declaring import declared, from_table
 from muster_protocol.access.rights import rights_of
+from muster_protocol.base import features
 from muster_protocol.errors import Refused, UsageError
 from muster_protocol.programs.exchange import AskToStop, Launch
 from muster_protocol.programs.ingress import IngressReport, NameReport, Settings, declaration
+from muster_protocol.programs.requirements import required_features
 from muster_protocol.scheduler.route_problems import problems_of, route_problems
 from muster_protocol.types import Severity
 from testkit.program_cluster import ME, ObedientCluster, ProgramsDaemon
@@ -188,6 +190,14 @@ def test_a_limited_deploy_changes_no_list_and_no_redirect(model, change):
         ("allow-from", "shpo.test=10.0.0.0/8", "no route of this program"),
         ("allow-from", "shop.test=10.0.0.1/8", "write 10.0.0.0/8"),
         ("allow-from", "shop.test=fe80::1%a;b", "is no network"),
+        ("route", "*.test:80", "two labels follow a wildcard"),
+        ("route", "*.*.a.test:80", r"'\*\.\*\.a\.test' is no host name: a wildcard begins"),
+        ("route", "*a.b.test:80", "a wildcard begins"),
+        ("route", "*.a_x.test:80", r"'\*\.a_x\.test' is no host name"),
+        ("redirect", "a.test=*.b.test", "a wildcard begins"),
+        ("redirect", "*.a.test=www.a.test", "leads back"),
+        ("redirect", ["*.a.test=b.test", "b.test=x.a.test:443/y"], "leads back"),
+        ("allow-from", "*.shop.test=10.0.0.0/8", "no route of this program"),
         ("trusted-proxy", "0.0.0.0/0", "all visitors"),
         ("trusted-proxy", "10.0.0.1", "only the program ingress"),
     ],
@@ -222,6 +232,46 @@ def test_a_rollback_by_hand_names_the_paths_that_it_opens(model):
         model.run(10)
     message = ask(model, "programs.rollback", name="shop").message
     assert message.endswith("more networks for shop.test/admin")
+
+
+def test_a_wildcard_may_be_redirected_to_a_name_with_its_own_route(model):
+    put(model, "shop", SHOP | {"route": "www.a.test:8000", "redirect": "*.a.test=www.a.test"})
+
+
+def test_a_list_for_one_name_of_a_wildcard_needs_its_own_route(model):
+    table = SHOP | {"route": "*.a.test:8000", "allow-from": "x.a.test/admin=10.0.0.0/8"}
+    with pytest.raises(UsageError, match="only a wildcard routes: add its own route"):
+        put(model, "shop", table)
+    put(model, "shop", table | {"route": ["*.a.test:8000", "x.a.test:8000"]})
+
+
+def test_a_wildcard_belongs_to_one_program_and_widens_no_role(model):
+    ci = replace(ME, rights=rights_of(["deploy:shop*"]))
+    box = {"image": "localhost/box:1", "route": "shop.a.test:80"}
+    put(model, "shop", box)
+    with pytest.raises(Refused, match="cannot change `route`"):
+        put(model, "shop", box | {"route": "*.a.test:80"}, caller=ci)
+    put(model, "tenants", box | {"route": "*.a.test:80"})
+    with pytest.raises(UsageError, match="already routed to tenants"):
+        put(model, "other", box | {"route": "*.a.test:80"})
+
+
+@pytest.mark.parametrize("table", [{"route": "*.a.test:80"}, {"redirect": "*.a.test=shop.test"}])
+def test_a_wildcard_waits_for_cluster_version_8(table):
+    program = declared("shop", from_table(SHOP | table), Mock(environ={}))["program"]
+    assert required_features(program)[features.WILDCARDS] == "a wildcard name"
+
+
+@pytest.mark.parametrize(
+    ("names", "advice"),
+    [({}, "muster restart ingress"), ({"*.a.test": NameReport()}, "enable --certificate")],
+)
+def test_a_wildcard_that_is_not_served_says_what_to_do(model, names, advice):
+    put(model, "shop", SHOP | {"route": "*.a.test:8000"})
+    model.run(5)
+    seen = replace(overview(model), ingress=IngressReport(names=names))
+    (problem,) = problems_of(seen.routes[0], seen, 0)
+    assert advice in repr(problem)
 
 
 def test_a_name_may_be_redirected_to_its_own_routed_path(model):

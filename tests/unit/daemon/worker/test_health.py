@@ -14,10 +14,11 @@ from trio.testing import MockClock
 
 from muster import __version__
 from muster.base.world import TrioClock
-from muster.worker.health import watch
+from muster.worker.health import try_once, watch
 from muster.worker.host.disk_probe import HANGING_S, DiskProbe
 from muster.worker.instances import CannotStart
 from muster_protocol.programs.records import START_GRACE_S, Health
+from muster_protocol.types import parse_address
 
 COMMAND = Health(command=("check",), every_s=10.0, failures=3)
 
@@ -240,6 +241,13 @@ async def test_a_server_learns_who_asks(serve: Callable) -> None:
         "Authorization: Basic bWU6d29yZA==",
         "",
     ]
+
+
+async def test_a_check_that_dials_another_address_keeps_its_host_header(serve: Callable) -> None:
+    heard: list[bytes] = []
+    via = parse_address(await serve(b"HTTP/1.1 200 OK\r\n\r\n", heard), default_port=0)
+    assert await try_once(Health(target="http://localhost:8000/up"), TrioClock(), None, via) == ""
+    assert heard[0].decode().splitlines()[:2] == ["GET /up HTTP/1.1", "Host: localhost:8000"]
 
 
 async def test_an_http_server_with_an_error_does_not_work(serve: Callable) -> None:

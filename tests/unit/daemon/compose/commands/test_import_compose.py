@@ -283,6 +283,14 @@ def test_a_route_is_suggested_only_for_a_web_port(imported: Importer) -> None:
     assert [member.get("route") for member in found] == [None, ["www.example.org:8000"]]
 
 
+def test_a_service_can_have_a_wildcard_route(imported: Importer) -> None:
+    rules = "route: '*.a.test:8000', allow-from: {'*.a.test/admin': 10.0.0.0/8}"
+    text = f"services: {{db: {{image: a}}, web: {{image: a, x-muster: {{{rules}}}}}}}"
+    _, web = tomllib.loads(imported(text).out)["shop"]["members"]
+    assert web["route"] == "*.a.test:8000"
+    assert web["allow-from"] == {"*.a.test/admin": "10.0.0.0/8"}
+
+
 def test_the_head_begins_with_what_needs_a_decision(imported: Importer) -> None:
     text = """
     services:

@@ -189,6 +189,7 @@ def test_export_and_apply_change_nothing_for_generated_programs(site, seed):
     rng = random.Random(seed)
     used = {"push", "stored-image", "secret-env"}  # compose/commands/test_apply.py exports these
     used |= {"trusted-proxy", "tcp-balancer"}  # and integration/test_ingress_rules.py these
+    used |= {"second-address"}  # and ingress/test_second_address.py this one
     for n in range(250):
         table = generated(rng, n)
         try:
