@@ -286,7 +286,8 @@ def test_a_route_is_suggested_only_for_a_web_port(imported: Importer) -> None:
 def test_a_service_can_have_a_wildcard_route(imported: Importer) -> None:
     rules = "route: '*.a.test:8000', allow-from: {'*.a.test/admin': 10.0.0.0/8}"
     text = f"services: {{db: {{image: a}}, web: {{image: a, x-muster: {{{rules}}}}}}}"
-    _, web = tomllib.loads(imported(text).out)["shop"]["members"]
+    members = tomllib.loads(imported(text).out)["shop"]["members"]
+    (web,) = (each for each in members if each["name"] == "web")
     assert web["route"] == "*.a.test:8000"
     assert web["allow-from"] == {"*.a.test/admin": "10.0.0.0/8"}
 
