@@ -446,6 +446,10 @@ class Service:
         resources = values.fields(given.pop("resources", None), ("limits", "reservations"))
         if values.fields(resources.get("reservations"), ("memory", "cpus")):
             self._note(f"`deploy.resources.reservations` is ignored: {NO_SCHEDULING}")
+        order = values.mapping(given.get("update_config")).get("order")
+        if order == "start-first" and not self.options.get("start-first"):
+            how = "if two versions can share their data, write `start-first: true` under x-muster"
+            self._report.ask(f"`deploy.update_config.order` has no effect: {how}", self.name)
         for key in given:
             self._note(f"`deploy.{key}` is ignored")
         same = {"memory": "mem_limit", "cpus": "cpus", "pids": "pids_limit"}

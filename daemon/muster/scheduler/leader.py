@@ -543,7 +543,7 @@ def _took_effect(result: StoreResult | None) -> bool:
 def _news(renew: WorkerRenewal) -> tuple[object, ...]:
     """The part of a renewal after which the director may have something to do."""
     phases = tuple(
-        (state.epoch, state.phase, [(each.phase, each.serves) for each in state.members])
+        (state.epoch, state.phase, [(x.phase, x.serves) for x in state.members + state.candidates])
         for state in renew.states
     )
     session = renew.replaces, renew.is_new, renew.is_leaving, renew.extension, renew.lease.terms

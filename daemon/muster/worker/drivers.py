@@ -29,6 +29,7 @@ from muster.worker.groups.group_setup import GroupSetup
 from muster.worker.groups.member import Member
 from muster.worker.groups.parents import new_parent
 from muster.worker.health import why_unreachable
+from muster.worker.holders import Holders
 from muster.worker.host.config_files import ConfigFiles
 from muster.worker.host.gpus import Gpus
 from muster.worker.host.host_command import INSTANCE_VARIABLES, Commands, ProcessSpec
@@ -60,7 +61,7 @@ from muster_protocol.programs.exchange import (
     RunInstance,
 )
 from muster_protocol.programs.reasons import Plain, Reason
-from muster_protocol.programs.records import Container, Task
+from muster_protocol.programs.records import Container, Health, Task
 
 FRONT_TIMEOUT_S: Final = 5.0
 """A front that is only busy keeps the floating address, whose move would break its connections."""
@@ -91,6 +92,7 @@ class Drivers(msgspec.Struct, eq=False, kw_only=True):
     containers: Containers
     attachments: Attachments
     groups: GroupSetup
+    holders: Holders
 
     def of(self, task: Task) -> WorkloadDriver[workloads.Workload]:
         match workload := workloads.workload_of(task):
@@ -274,14 +276,26 @@ class ContainerDriver(WorkloadDriver[Container]):
     async def why_not(self, check: CheckProgram) -> Reason:
         if self.workload.pushed is not None:
             reason = await self.host.why_unprepared(check)
-            return reason or await self.host.why_not_podman(check.task)
+            reason = reason or await self.host.why_not_podman(check.task)
+            return reason or await self._why_no_overlap(check.task)
         containers = self.host.containers
         try:
             task = await containers.lookups.local.resolved(check.name, check.version, check.task)
         except CannotStart as error:
             return Plain(str(error))
         reason = await self.host.why_not_podman(task)
-        return reason or await self.host.why_unprepared(check)
+        return reason or await self.host.why_unprepared(check) or await self._why_no_overlap(task)
+
+    async def _why_no_overlap(self, task: Task) -> Reason:
+        """A version that lacks its check is refused here, before anything stops for it."""
+        if not self.workload.starts_first:
+            return ""
+        try:
+            if task.health is not None and task.health.from_image:
+                await self._image_check(task)
+        except CannotStart as error:
+            return Plain(str(error))
+        return Plain(self.host.holders.why_not())
 
     async def run(self, instance: OrderedInstance, log: InstanceLog) -> ExitStatus:
         run = instance.run
@@ -302,6 +316,9 @@ class ContainerDriver(WorkloadDriver[Container]):
         if mounts.volumes is not None:
             assert task.container is not None
             task = replace(task, container=replace(task.container, volumes=mounts.volumes))
+        if self.workload.starts_first:
+            assert task.container is not None
+            task = replace(task, container=replace(task.container, publish=(), routed=()))
         run = replace(run, task=task)
         with (
             self.host.files.of_container(task.files) as files,
@@ -309,7 +326,7 @@ class ContainerDriver(WorkloadDriver[Container]):
                 run, name, *mounts.options, *network, *files, readable=readable
             ) as command,
         ):
-            async with self.host.attachments.of(instance, name, in_group=bool(network)):
+            async with self.host.attachments.of(instance, name, in_group=bool(network), task=task):
                 return await self.host.runner.run_command(instance, command, log)
 
     async def _with_image(self, run: RunInstance, log: InstanceLog) -> Task:
@@ -326,12 +343,19 @@ class ContainerDriver(WorkloadDriver[Container]):
             containers.podman.nursery.start_soon(local.note_start, run.name, run.version, tag)
         return task
 
+    async def _image_check(self, task: Task) -> Health | None:
+        """Errors: CannotStart."""
+        containers = self.host.containers
+        check = containers.health_of(task) or await check_of_oci_image(task, containers.lookups)
+        if check is None and self.workload.starts_first:
+            raise CannotStart("its image has no HEALTHCHECK, and `start-first` needs a `health`")
+        return check
+
     async def _use_image_check(
         self, instance: OrderedInstance, task: Task, log: InstanceLog
     ) -> None:
         """Errors: CannotStart."""
-        containers = self.host.containers
-        check = containers.health_of(task) or await check_of_oci_image(task, containers.lookups)
+        check = await self._image_check(task)
         run = instance.run
         instance.run = replace(run, task=replace(run.task, health=check))
         if check is None:
@@ -374,9 +398,12 @@ class GroupDriver(WorkloadDriver[workloads.Group]):
 
     async def run(self, instance: OrderedInstance, log: InstanceLog) -> ExitStatus:
         async def run_member(member: Member) -> ExitStatus:
-            return await self.host.run_to_end(member, log.of_member(member.name))
+            return await self.host.run_to_end(member, log.of_member(lambda: member.label))
 
-        async with self.host.groups.of(instance, self.host.section()) as shared:
+        async with (
+            self.host.groups.of(instance, self.host.section()) as prepared,
+            self.host.holders.of(instance, prepared, log) as shared,
+        ):
             group = Group(
                 instance.run,
                 shared,

@@ -42,7 +42,7 @@ async def report_usage(
 
 def _sources(running: RunningInstance | None) -> dict[str, Source | None]:
     if isinstance(running, Group):
-        return {member.name: member.source for member in running.members}
+        return {member.label: member.source for member in running.members}
     return {"": running.source} if running is not None else {}
 
 

@@ -26,6 +26,7 @@ from muster.worker.containers.pushed_images import PushedImages
 from muster.worker.drivers import Drivers
 from muster.worker.exec.service import ExecService
 from muster.worker.groups.group_setup import GroupSetup
+from muster.worker.holders import Holders
 from muster.worker.host.addresses import Addresses
 from muster.worker.host.cgroups import Cgroups
 from muster.worker.host.config_files import ConfigFiles
@@ -103,6 +104,10 @@ class WorkerParts:
         )
         containers = Containers(commands, podman, lookups, networks)
         disk = DiskProbe(Path(section.state_dir), clock)
+        runner = Runner(
+            clock, commands, processes, podman, self.held_addresses, disk, reaches_leader
+        )
+        attachments = Attachments(podman, networks, self.firewall, self._podman_rules)
         self.drivers = Drivers(
             section=self.section,
             describe=report,
@@ -110,9 +115,7 @@ class WorkerParts:
             is_running=lambda name: any(each.run.name == name for each in instances.values()),
             offload=offload,
             runtime=runtime,
-            runner=Runner(
-                clock, commands, processes, podman, self.held_addresses, disk, reaches_leader
-            ),
+            runner=runner,
             checks=CheckCommands(clock, commands, processes),
             commands=commands,
             processes=processes,
@@ -139,9 +142,15 @@ class WorkerParts:
             agents=agents,
             agent_checks=AgentChecks(agents, clock),
             containers=containers,
-            attachments=Attachments(podman, networks, self.firewall, self._podman_rules),
+            attachments=attachments,
+            holders=Holders(runner, attachments, root=runtime / "holder"),
             groups=GroupSetup(
-                commands, containers, processes, cgroups=cgroups, runtime=runtime, clock=clock
+                commands,
+                containers,
+                processes,
+                cgroups=cgroups,
+                runtime=runtime,
+                clock=clock,
             ),
         )
         self.volumes = Volumes(

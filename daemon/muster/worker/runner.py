@@ -28,7 +28,9 @@ from muster.worker.instances import CannotStart, ExitStatus, OrderedInstance, Ru
 from muster.worker.output.logs import InstanceLog
 from muster.worker.python.agent_process import AgentInstance
 from muster_protocol.programs.exchange import HealthChecked
+from muster_protocol.programs.health_targets import own_target
 from muster_protocol.programs.reasons import Plain
+from muster_protocol.types import Address
 
 LAST_OUTPUT_TIMEOUT_S: Final = 1.0
 """How long the worker waits for the last output of an instance that has ended. Another process may
@@ -138,7 +140,7 @@ class Runner(msgspec.Struct, eq=False):
                             report_health=report_health,
                             has_disk_hung=self.disk.has_hung,
                             could_restart=could_restart,
-                            via=check_destination(instance.run.task, self.commands.host_address),
+                            via=self._checked_at(instance),
                         )
                     await trio.sleep_forever()
 
@@ -149,6 +151,12 @@ class Runner(msgspec.Struct, eq=False):
             status = await running.wait()
             nursery.cancel_scope.cancel()
         return status
+
+    def _checked_at(self, instance: OrderedInstance) -> Address | None:
+        """A holder's ports lead to the current version, so a check dials the member's own lane."""
+        if isinstance(instance, Member) and instance.lane is not None:
+            return own_target(instance.run.task, str(instance.lane.address))
+        return check_destination(instance.run.task, self.commands.host_address)
 
     async def _until_ports_forwarded(self, instance: OrderedInstance) -> None:
         """Podman listens on a container's ports before it forwards them, and never accepts there.
@@ -179,5 +187,8 @@ def with_variables(command: ProcessSpec, instance: OrderedInstance) -> ProcessSp
 
 
 def container_of(instance: OrderedInstance) -> str:
-    member = [instance.name] if isinstance(instance, Member) else []
-    return container_name(instance.run.name, instance.run.slot, *member)
+    run = instance.run
+    if not isinstance(instance, Member):
+        return container_name(run.name, run.slot)
+    suffix = instance.lane.suffix if instance.lane is not None else ""
+    return container_name(run.name, run.slot, instance.name + suffix)

@@ -111,6 +111,7 @@ STARTING_HOSTS = Feature("commands and trials wait for hosts that are starting",
 SERVER_FAULTS = Feature("a database that refuses connections is a problem", 8)
 CURRENT_URLS = Feature("the cluster changes database passwords, and keeps their URLs current", 8)
 CHECKED_DRAINS = Feature("the leader undoes a drain that leaves a database without commits", 8)
+START_FIRST = Feature("`start-first`", 8, 8)
 CONVERSIONS = Feature("the leader adds or drops the `--everywhere` of the ingress", 8)
 WILDCARDS = Feature("routes and redirects for names such as `*.example.org`", 8)
 DUAL_STACK = Feature("an IPv4 and an IPv6 `--address` for the ingress", 8, 8)

@@ -34,6 +34,7 @@ from muster_protocol.limits import EXPIRY_TIMEOUT_S
 from muster_protocol.programs.agent_names import CalledName
 from muster_protocol.programs.conditions import Condition, judge, stops_calls
 from muster_protocol.programs.failover import FALLBACK_TEXTS, FailoverTime
+from muster_protocol.programs.notices import Notice
 from muster_protocol.programs.reasons import Cause, Plain, Reason
 from muster_protocol.programs.records import (
     NAME,
@@ -324,7 +325,7 @@ class PutResult(Result, frozen=True, kw_only=True):
     "". `number`: of this declaration in the history. `before`, `after`: the program as it was and
     as it is stored; only for a dry run that changes it. `members`: if a group runs on, the members
     that are replaced, added or removed. `skips_newer_data`: its `data-from` names a host with an
-    older copy, as the note explains."""
+    older copy, as the note explains. `notice`: what visitors will notice of the change."""
 
     schema: str = "muster.program-put/1"
     name: str
@@ -337,6 +338,7 @@ class PutResult(Result, frozen=True, kw_only=True):
     after: Program | None = None
     members: list[str] = []
     skips_newer_data: bool = False
+    notice: Notice | None = None
 
 
 class ApplyResult(Result, frozen=True, kw_only=True):
@@ -546,6 +548,9 @@ class MemberRow(Result, frozen=True, kw_only=True):
     `state`: waiting (for its turn, or for a restart), starting, running, stopping, done (it has
     succeeded) or failed (it does not start again). `restarts`: how often it was started again after
     a failure, since the group started. `memory_bytes`, `cores`: as in `Usage`.
+
+    `role`: during a release with `start-first`, a member has further rows. A `candidate` gets no
+    traffic yet, and an `old` one finishes its requests. Their `name` is such as web@candidate.
     """
 
     name: str
@@ -555,6 +560,7 @@ class MemberRow(Result, frozen=True, kw_only=True):
     restarts: int = 0
     memory_bytes: int | None = None
     cores: float | None = None
+    role: str = ""
 
     @property
     def judged(self) -> Condition:
@@ -635,6 +641,7 @@ class RolloutRow(Result, frozen=True, kw_only=True):
 
     Of a failure: `why`; `copy`, `node` and `epoch` of the instance, if one ran; `note`: what has
     become of the data, or why there was no rollback; `member`: of a group, if one is to blame.
+    `declared_wall`: when an overlapping release that has failed was declared.
     """
 
     number: int
@@ -649,6 +656,7 @@ class RolloutRow(Result, frozen=True, kw_only=True):
     note: str = ""
     cause: Cause | None = None
     member: str = ""
+    declared_wall: float = 0.0
 
 
 class ConversionRow(Result, frozen=True, kw_only=True):

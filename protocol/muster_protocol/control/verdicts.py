@@ -13,6 +13,7 @@ from collections.abc import Collection, Sequence
 from typing import Literal, NamedTuple
 
 from muster_protocol.control.programs import InstanceRow, ProgramRow, RolloutRow
+from muster_protocol.programs.overlap import Role
 from muster_protocol.programs.postgres.declaration import is_database_address
 from muster_protocol.programs.reasons import Code, code_of
 from muster_protocol.programs.rollouts import UP_S
@@ -103,7 +104,8 @@ def is_up(
         return False
     side = side_members(row.program)
     awaited = [m for m in instance.members if not (m.name in side and (is_move or m.restarts))]
-    if any(each.state in ("waiting", "starting", "stopping") for each in awaited):
+    awaited = [each for each in awaited if each.role != Role.OLD]
+    if any(each.role or each.state in ("waiting", "starting", "stopping") for each in awaited):
         return False
     return is_agent(row.program.task) or (instance.age_s or 0.0) >= min_age_s
 

@@ -175,12 +175,18 @@ class InstanceState(msgspec.Struct, frozen=True, array_like=True):
     """It should run the health checks of its images, but these have none, and it has no other."""
     runs: tuple[MemberRun, ...] = ()
     """One for each member with a schedule. These are not among `members`."""
+    candidates: tuple[MemberState, ...] = ()
+    """The migrations and start-first members of `version`, until the traffic has switched to it.
+    Meanwhile `members` has those of the earlier version, which are not marked as outdated."""
+    old_members: tuple[MemberState, ...] = ()
+    """The members that finish their open requests after the switch."""
 
     @property
     def awaits_members(self) -> bool:
         """Whether a member is not up yet, or still has to be replaced."""
         pending = (MemberPhase.WAITING, MemberPhase.STARTING, MemberPhase.STOPPING)
-        return any(each.is_outdated or each.phase in pending for each in self.members)
+        is_pending = any(each.is_outdated or each.phase in pending for each in self.members)
+        return is_pending or bool(self.candidates)
 
     @property
     def problem_reason(self) -> Reason:
@@ -432,6 +438,10 @@ class GroupDigests(msgspec.Struct, frozen=True, array_like=True, omit_defaults=T
     members: dict[str, bytes]
     side: tuple[str, ...] = ()
     """The side members. They follow from the program's routes and ports, which a task lacks."""
+    migration_wait_s: Seconds = 0.0
+    """With `start-first`: how long a migration of this version holds up the next one."""
+    is_returned: bool = False
+    """As in `Program`."""
 
 
 class RunOrder(msgspec.Struct, frozen=True, array_like=True):
@@ -633,6 +643,8 @@ class Described(msgspec.Struct, frozen=True):
     members: tuple[MemberState, ...] = ()
     has_check: bool = True
     runs: tuple[MemberRun, ...] = ()
+    candidates: tuple[MemberState, ...] = ()
+    old_members: tuple[MemberState, ...] = ()
 
 
 class Measured(msgspec.Struct, frozen=True):

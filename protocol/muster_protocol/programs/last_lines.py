@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from muster_protocol.base.wire.framing import Decoder, encode
 from muster_protocol.programs.exchange import InstanceState, MemberPhase, Phase
+from muster_protocol.programs.overlap import Role
 from muster_protocol.programs.records import Record
 
 LAST_LINES: Final = "\0last-lines/"
@@ -104,6 +105,9 @@ def endings(states: Iterable[InstanceState]) -> Iterator[Ending]:
                 yield Ending(*instance, member.name, (member.restarts,))
             if member.phase is MemberPhase.FAILED:
                 yield Ending(*instance, member.name, (member.restarts, member.version))
+        for each in state.candidates:
+            if each.phase is MemberPhase.FAILED:
+                yield Ending(*instance, Role.CANDIDATE.label(each.name), (each.version,))
         for run in state.runs:
             if (run.code or run.why) and not run.was_interrupted:
                 yield Ending(*instance, run.name, (run.run,), run.began_wall)

@@ -5,7 +5,9 @@ digests of what runs. If the shared one differs, the whole group restarts. Other
 members with another digest do. Nothing depends on the versions in between, so this also holds for a
 rollback, and after a version that no host has taken.
 
-The digest of a migration is part of those of the members after it, so they stop while it runs.
+The digest of a migration is part of those of the members after it, so they stop while it runs. That
+does not hold in a group with `start-first` (`programs.overlap`). There, the secrets of the whole
+group also count for each member, so that the only member of a group can get new ones in place.
 """
 
 from __future__ import annotations
@@ -20,6 +22,7 @@ from msgspec.structs import replace
 from muster_protocol.errors import Refused, UsageError
 from muster_protocol.programs.exchange import GroupDigests, InstanceState
 from muster_protocol.programs.member_jobs import started_names
+from muster_protocol.programs.overlap import migrations_of, starting_first
 from muster_protocol.programs.records import Container, Program, Task
 from muster_protocol.programs.rules.paths import VOLUME_NAME
 
@@ -32,22 +35,27 @@ def digests_of(program: Program) -> GroupDigests:
     """The digests of a group's declaration."""
     task = program.task
     members = {}
+    overlapping = starting_first(task)
+    secrets = _secrets(program, "")
     # `not_as_root` only decides whether a host takes a version.
     shared: list[object] = [
         replace(task, members=(), secrets=(), stop_within_s=0.0, not_as_root=False, blobs={}),
-        _secrets(program, ""),
+        {} if overlapping else secrets,
     ]
     migrations: list[bytes] = []
     for name, member in zip(task.member_names, task.members, strict=True):
         container = replace(member.container or Container(image=""), resolve="")
         plain = replace(member, container=container, not_as_root=False)
         own = plain, _secrets(program, name), program.member_restarts.get(name)
-        members[name] = _digest(*own, *(() if member.schedule else migrations))
+        inherited = [secrets] if overlapping else [] if member.schedule else migrations
+        members[name] = _digest(*own, *inherited)
         if member.is_migration:
             migrations.append(members[name])
         elif member.once or member.is_mount:  # the members after it build on it
             shared.append(members[name])
     prepared = {each for member in task.members for each in _prepared_for(task, member)}
+    if overlapping:
+        prepared |= {("migration", name) for name in migrations_of(task)}
     return GroupDigests(_digest(*shared, sorted(prepared)), members)
 
 
@@ -59,6 +67,8 @@ def _prepared_for(group: Task, member: Task) -> Iterator[tuple[str, ...]]:
             yield "owner", next(each.user for each in group.members if each.container is None)
         return
     yield from (("port", port) for port in container.publish)
+    if container.starts_first:
+        yield "holder", member.name, *(f"{host}:{own}" for own, host in container.routed)
     if group.has_network and not container.network:
         yield "names", member.name, container.hostname, *container.aliases
     sources = (volume.partition(":")[0] for volume in container.volumes if group.data)
@@ -75,17 +85,13 @@ def _digest(*parts: object) -> bytes:
     return hashlib.blake2b(content, digest_size=8).digest()
 
 
-def _differing(old: Mapping[str, bytes], new: Mapping[str, bytes]) -> tuple[str, ...]:
-    return tuple(name for name in {**old, **new} if old.get(name) != new.get(name))
-
-
 def changed_members(before: Program, after: Program) -> tuple[str, ...] | None:
     """The members that a declaration replaces, adds or removes. None if the group restarts."""
     if not after.in_place_since:
         return None
     old = digests_of(before)
     new = digests_of(after)
-    return _differing(old.members, new.members) if old.group == new.group else None
+    return differing(old.members, new.members) if old.group == new.group else None
 
 
 def outdated_members(program: Program, state: InstanceState) -> tuple[str, ...] | None:
@@ -95,7 +101,11 @@ def outdated_members(program: Program, state: InstanceState) -> tuple[str, ...] 
     new = digests_of(program)
     running = {each.name: each.digest for each in state.members}
     wanted = {name: new.members[name] for name in started_names(program.task)}
-    return _differing(running, wanted) if state.group_digest == new.group else None
+    return differing(running, wanted) if state.group_digest == new.group else None
+
+
+def differing(old: Mapping[str, bytes], new: Mapping[str, bytes]) -> tuple[str, ...]:
+    return tuple(name for name in {**old, **new} if old.get(name) != new.get(name))
 
 
 def secret_origins(before: Program, after: Program, unchanged: Collection[str]) -> dict[str, str]:
@@ -133,6 +143,7 @@ def with_restarts(program: Program, members: Collection[str]) -> Program:
         version=version,
         in_place_since=program.in_place_since or program.version,
         member_restarts=program.member_restarts | dict.fromkeys(members, version),
+        is_returned=program.is_returned and migrations_of(program.task).keys().isdisjoint(members),
     )
 
 

@@ -215,6 +215,9 @@ SECTIONS: Final[Mapping[str, tuple[Option, ...]]] = {
                needs=f.STACKS,
                help="startup grace period, in which failed checks are ignored until one succeeds "
                "(default: 1m, or --healthy-within if that is longer)"),
+        Option("start-first", "container.starts_first", "flag", scope="both", needs=f.START_FIRST,
+               help="start a container's new version beside the old one, and switch the traffic "
+               "once it is healthy; both versions have to be able to share their data"),
         Option("healthy-within", "program.healthy_within_s", "time", "T", needs=f.ROLLOUTS,
                help="rollout deadline: a new version fails if an instance is not healthy by then "
                "(default: 5m)"),
@@ -362,7 +365,7 @@ ROWS: Final = (
     *(Option("", f"program.{field}") for field in ("declared_wall", "asked_wall")),
     Option("", "program.alike_since", needs=f.SCHEDULING),
     *(Option("", f"program.{field}") for field in ("in_place_since", "member_restarts")),
-    *(Option("", f"program.{field}") for field in ("secret_origins", "name_rank")),
+    *(Option("", f"program.{field}") for field in ("secret_origins", "name_rank", "is_returned")),
     Option("", "task.not_as_root", needs=f.ACCESS),
     Option("", "container.routed"),
     Option("", "task.blobs", needs=f.BLOBS),

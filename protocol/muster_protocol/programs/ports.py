@@ -5,6 +5,7 @@ from __future__ import annotations
 import ipaddress
 import re
 from typing import Final
+from urllib.parse import urlsplit
 
 import msgspec
 
@@ -64,6 +65,22 @@ def published(text: str) -> Published | None:
     if not inside or (is_chosen and len(outside) != len(inside)):
         return None
     return Published(address, outside, inside, match[4] or "tcp")
+
+
+def endpoint_of(target: str) -> tuple[str, int]:
+    """The host and the port of a health check's URL or HOST:PORT; "" and 0 if it is malformed."""
+    try:
+        url = urlsplit(target if "://" in target else f"tcp://{target}")
+        return url.hostname or "", url.port or {"http": 80, "https": 443}.get(url.scheme, 0)
+    except ValueError:
+        return "", 0
+
+
+def is_loopback(host: str) -> bool:
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
 
 
 def _ports(text: str) -> range:

@@ -304,6 +304,9 @@ class Container(Record, frozen=True, kw_only=True):
     """Set by `muster run --push`. `image` is then only a label, which no host looks up."""
     secret_env: dict[str, str] = {}
     """Variables whose values are secrets, each with the name of its secret."""
+    starts_first: bool = False
+    """A new version starts beside the old one, and gets the traffic once it is healthy. The daemon
+    stores a single container with this option as a group with one member."""
 
     @property
     def has_own_ports(self) -> bool:
@@ -622,6 +625,9 @@ class Program(Record, frozen=True, kw_only=True):
     """The states and entries of its agents may take so much of the store. 0: there is no quota."""
     name_rank: UInt = 0
     """Of the programs that would have the same DNS name, the one with the lowest rank gets it."""
+    is_returned: bool = False
+    """A rollback has brought back the migrations of this group with `start-first`, so the data may
+    be newer than they are. They run only when the whole group starts, and may fail then."""
 
     def secret_origin(self, file: str) -> str:
         """An id that changes with the content of this secret."""

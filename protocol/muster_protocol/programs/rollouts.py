@@ -12,6 +12,9 @@ start of a new version with a volume is *gated* until its verdict: it sends no s
 neither its address nor its name. So other hosts keep the final snapshot of the good version, and no
 client has been promised anything. Each start after a gated one begins with that snapshot again
 (`volumes.start_rules`). Once any other start has had the volume, there is no automatic rollback.
+
+An overlapping release (`programs.overlap`) is the exception: it is never gated, and a rollback
+keeps its data. If it fails before the traffic has switched, it is always rolled back.
 """
 
 from __future__ import annotations
@@ -25,6 +28,8 @@ from msgspec.structs import replace
 
 from muster_protocol.base.wire.framing import Decoder
 from muster_protocol.programs.host_ports import binds_its_address
+from muster_protocol.programs.members import MIGRATION_WAIT_S_MAX, changed_members
+from muster_protocol.programs.overlap import overlaps, returning, starting_first
 from muster_protocol.programs.reasons import Cause, Reason
 from muster_protocol.programs.records import (
     IMPORT_TIMEOUT_S,
@@ -38,6 +43,7 @@ from muster_protocol.programs.records import (
 from muster_protocol.programs.released_reasons import OF_END, received
 from muster_protocol.programs.routes import routed_ports, with_lists_of
 from muster_protocol.programs.rules.storage import with_storage_of
+from muster_protocol.programs.side_members import side_members
 from muster_protocol.types import UInt
 
 UP_S: Final = 3.0
@@ -68,7 +74,9 @@ class Failure(Record, frozen=True, kw_only=True):
     note: str = ""
     cause: Cause | None = None
     member: str = ""
-    """The first member of a running group that has a problem."""
+    """The first member of a running group that has a problem, with its `overlap.Role`."""
+    declared_wall: Wall = 0.0
+    """For an overlapping release. Earlier lines in the log are those of other versions."""
 
     @property
     def reason(self) -> Reason:
@@ -104,6 +112,18 @@ class Rollout(Record, frozen=True, kw_only=True):
     """By the number of the declaration."""
     outdated: UInt = 0
     """Instances of this version and of earlier ones have an outdated URL of a database."""
+    overlapping: tuple[UInt, ...] = ()
+    """The versions that share their data with the good one: this one, or those of instances."""
+    has_switched: bool = False
+    """This version overlaps, and an instance has served with it."""
+
+    @property
+    def overlaps(self) -> bool:
+        return self.version in self.overlapping
+
+    @property
+    def awaits_switch(self) -> bool:
+        return self.overlaps and not self.has_switched
 
     @property
     def is_open(self) -> bool:
@@ -166,8 +186,8 @@ def is_gated(rollout: Rollout | None, allocation: Allocation, cluster: str) -> b
 
 
 def has_good_data(rollout: Rollout, allocation: Allocation, cluster: str) -> bool:
-    """Whether the next start would get a volume that only the good version has written."""
-    if allocation.origin is None:
+    """Whether the next start would get a volume that the good version can use."""
+    if allocation.origin is None or allocation.version in rollout.overlapping:
         return True
     return allocation.version in rollout.good_versions or is_gated(rollout, allocation, cluster)
 
@@ -209,6 +229,9 @@ def _of_new_version(
     is_rollback = good is not None and before.number != program.number == good.number
     in_use = {allocation.version for allocation in allocations}
     good_versions = [each for each in before.good_versions if each in in_use] if good else []
+    overlapping = [each for each in before.overlapping if each in in_use] if good else []
+    if good is not None and would_overlap(good, program):
+        overlapping.append(program.version)
     return Rollout(
         version=program.version,
         number=program.number,
@@ -220,7 +243,21 @@ def _of_new_version(
         passed=before.passed,
         verdicts=before.verdicts,
         outdated=before.outdated,
+        overlapping=tuple(overlapping),
     )
+
+
+def would_overlap(before: Program, after: Program) -> bool:
+    """Whether `after` can start beside an instance of the declaration `before`."""
+    if not starting_first(after.task):
+        return False
+    changed = changed_members(replace(before, member_restarts=after.member_restarts), after)
+    return overlaps(after.task, changed, side_members(after))
+
+
+def migration_wait_s(program: Program) -> float:
+    """How long a running migration holds up a change of its group."""
+    return deadline_s(program) if starting_first(program.task) else MIGRATION_WAIT_S_MAX
 
 
 def with_verdict(rollout: Rollout, verdict: Verdict) -> Rollout:
@@ -237,7 +274,7 @@ def returned(program: Program, good: Program, *, wall: float) -> Program:
     """The record with which a program returns to its good version. An operator's choice of a
     replica belongs to the volume, and not to a version."""
     good = with_lists_of(program, with_storage_of(program, good))
-    good = replace(good, name_rank=program.name_rank)
+    good = returning(replace(good, name_rank=program.name_rank))
     rules = good.data
     if rules is not None and program.data is not None:
         rules = replace(rules, use=program.data.use, use_wall=program.data.use_wall)

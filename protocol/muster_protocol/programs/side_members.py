@@ -6,11 +6,10 @@ any that comes before it, so those still fail the group in the end, which may th
 
 from __future__ import annotations
 
-from urllib.parse import urlsplit
-
 from muster_protocol.programs.conditions import member_condition, serves
 from muster_protocol.programs.exchange import InstanceState, MemberPhase
 from muster_protocol.programs.host_ports import announced_ports, parsed, published_ports
+from muster_protocol.programs.ports import endpoint_of
 from muster_protocol.programs.records import Program
 
 
@@ -40,16 +39,7 @@ def _servers(program: Program) -> list[int]:
     # The declaration does not say who listens on the host's own ports. A health check shows it.
     on_host = [at for at, m in members.items() if not (m.container and m.container.has_own_ports)]
     checks = {at: check.target for at in on_host if (check := members[at].health) and check.target}
-    checked = set(map(_port_of, checks.values()))
+    checked = {endpoint_of(target)[1] for target in checks.values()}
     has_unchecked_port = any(port.outside[0] not in checked for port in parsed(announced))
     is_unknown = has_unchecked_port or (program.task.address and not announced)
     return servers + (on_host if is_unknown else list(checks))
-
-
-def _port_of(target: str) -> int | None:
-    """The port to which a health check connects; None if its target is malformed."""
-    try:
-        url = urlsplit(target if "://" in target else f"tcp://{target}")
-        return url.port or (443 if url.scheme == "https" else 80)
-    except ValueError:
-        return None

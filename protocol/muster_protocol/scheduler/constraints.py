@@ -298,7 +298,9 @@ def _keeps_snapshot(decision: Decision, name: str, program: Program) -> bool:
     rollout = decision.rollouts.get(name)
     if rollout is None or rollout.good is None or program.on_failure != "rollback":
         return False
-    if not (rollout.is_new and rollout.is_open) or rollout.good.task.volume != program.task.volume:
+    if rollout.overlaps or not (rollout.is_new and rollout.is_open):
+        return False
+    if rollout.good.task.volume != program.task.volume:
         return False
     return has_good_data(rollout, decision.allocation((name, "0")), decision.stored.cluster)
 

@@ -12,7 +12,9 @@ import msgspec
 from muster_protocol.programs.exchange import Phase
 from muster_protocol.programs.host_ports import claimed_ports
 from muster_protocol.programs.members import outdated_members
+from muster_protocol.programs.overlap import overlaps
 from muster_protocol.programs.records import Program, Update, record_bytes, update_key
+from muster_protocol.programs.side_members import side_members
 from muster_protocol.scheduler.changes import PlannedChange
 from muster_protocol.scheduler.decision import Decision
 from muster_protocol.scheduler.stored import InstanceKey, StoredPrograms
@@ -20,7 +22,8 @@ from muster_protocol.store.commands import Delete, Put
 
 
 class MemberUpdate(msgspec.Struct, frozen=True):
-    """These members stop once `change` is committed. Until then, each decision proposes it."""
+    """These members stop once `change` is committed. Until then, each decision proposes it. An
+    overlapping release has none, because the old version serves until the switch."""
 
     members: tuple[str, ...]
     change: PlannedChange
@@ -40,7 +43,13 @@ def update_of(decision: Decision, instance: InstanceKey, program: Program) -> Me
     earlier = stored.updates.get(instance)
     put = Put(update_key(*instance), record_bytes(update), earlier.revision if earlier else 0)
     signal = decision.signal("cluster.group.updated", instance, entry.record, members=list(members))
-    return MemberUpdate(members, PlannedChange(put, (signal,) if members else ()))
+    change = PlannedChange(put, (signal,) if members else ())
+    return MemberUpdate(interrupted(program, members), change)
+
+
+def interrupted(program: Program, replaced: tuple[str, ...]) -> tuple[str, ...]:
+    """Those of the replaced members whose clients have to wait."""
+    return () if overlaps(program.task, replaced, side_members(program)) else replaced
 
 
 def stale_updates(stored: StoredPrograms) -> list[PlannedChange]:

@@ -1,8 +1,9 @@
 """A planned change of a group waits for its running migration, which a stop would leave half done.
 
 That holds for releases, rollbacks, restarts and moves, but not for `muster stop`. A migration may
-hang, so they wait only during its first hour. A report may be a second old, so a migration that is
-next in line counts as running, and the worker itself waits before it replaces any member.
+hang, so they wait only during its first hour, or with `start-first` until `healthy-within`. A
+report may be a second old, so a migration that is next in line counts as running, and the worker
+itself waits before it replaces any member.
 
 A member with `once` often migrates, too. But it may as well wait for something that a bad release
 lacks, so it holds up no return to the good version.
@@ -11,8 +12,8 @@ lacks, so it holds up no return to the good version.
 from __future__ import annotations
 
 from muster_protocol.programs.exchange import InstanceState, MemberPhase, MemberState, Phase
-from muster_protocol.programs.members import MIGRATION_WAIT_S_MAX
 from muster_protocol.programs.reasons import Code, Reason
+from muster_protocol.programs.rollouts import migration_wait_s
 from muster_protocol.programs.wording import say
 from muster_protocol.scheduler.decision import Decision
 from muster_protocol.scheduler.stored import InstanceKey
@@ -21,7 +22,8 @@ from muster_protocol.scheduler.stored import InstanceKey
 def why_migration_goes_first(decision: Decision, instance: InstanceKey) -> Reason:
     """Why a planned stop of a group, or of its members, has to wait; "" if it need not."""
     name = instance[0]
-    task = decision.stored.programs[name].record.task
+    program = decision.stored.programs[name].record
+    task = program.task
     members = zip(task.member_names, task.members, strict=True)
     rollout = decision.rollouts.get(name)
     is_return = rollout is not None and rollout.is_return
@@ -32,11 +34,16 @@ def why_migration_goes_first(decision: Decision, instance: InstanceKey) -> Reaso
     ]
     if is_return and decision.stored.is_gated(instance):
         return ""  # the volume returns to its snapshot, which undoes the migration
+    if rollout is not None and is_return and rollout.overlaps:
+        return ""  # the worker waits by the deadline of the version that has the migration
     state = decision.state(instance)
     if state is None:  # its host has not reported to this leader yet
         return say(Code.CHECKING) if declared else ""
-    if state.phase is Phase.STOPPING or state.age_s - state.updated_s >= MIGRATION_WAIT_S_MAX:
+    if state.phase is Phase.STOPPING or state.age_s - state.updated_s >= migration_wait_s(program):
         return ""
+    for candidate in state.candidates:
+        if candidate.is_migration and candidate.phase is MemberPhase.STARTING:
+            return say(Code.AWAITS_MIGRATION, detail=name, member=candidate.name)
     for member in state.members:
         # Earlier workers do not mark their migrations.
         if not (member.is_migration or member.name in declared):

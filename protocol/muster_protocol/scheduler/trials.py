@@ -4,7 +4,7 @@ record.
 A trial passes when each instance on a responsive host is healthy. It fails when
 
 - an instance of the new version fails: it exits, or its health check ends it;
-- a new member with `restart = "no"` fails;
+- a new member with `restart = "no"` fails, or a candidate of an overlapping release;
 - an instance is not healthy within the deadline;
 - the hosts refuse the version, such as for an image that they cannot pull;
 - its labels or its list of hosts leave an instance no host to move to;
@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import collections
 import posixpath
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import datetime
 from typing import Final
 
@@ -28,7 +28,8 @@ from msgspec.structs import replace
 from muster_protocol.base import features
 from muster_protocol.programs import rollouts
 from muster_protocol.programs.conditions import condition_of, serves
-from muster_protocol.programs.exchange import InstanceState, MemberPhase, Phase
+from muster_protocol.programs.exchange import InstanceState, MemberPhase, MemberState, Phase
+from muster_protocol.programs.overlap import Role
 from muster_protocol.programs.reasons import (
     FAILED_LOADS,
     LOADS,
@@ -165,11 +166,12 @@ class Trials:
 
     def _fail(self, trial: Trial, failure: Failure) -> PlannedChange:
         """Store a failure, with the rollback if the program wants one. An agent that did not load
-        has done nothing, so it is always rolled back, as after a failed import."""
+        has done nothing, so it is always rolled back, as is a version that has got no traffic."""
         rollout = trial.rollout
         good = rollout.good
         did_not_load = trial.program.task.agent and code_of(failure.reason) in FAILED_LOADS
-        if rollout.is_change and (trial.program.on_failure == "rollback" or did_not_load):
+        is_unseen = did_not_load or rollout.awaits_switch
+        if rollout.is_change and (trial.program.on_failure == "rollback" or is_unseen):
             reason = trial.why_no_rollback() or self._why_agent_stays(trial)
             if good is not None and not reason:
                 return trial.roll_back(good, failure)
@@ -234,6 +236,14 @@ class Trial:
         self.rollout = rollout
         self.program = decision.stored.programs[name].record
         self.instances = [(name, slot) for slot in decision.slots(name, self.program)]
+        if rollout.awaits_switch and any(map(self._has_switched, self.instances)):
+            self.rollout = replace(rollout, has_switched=True)
+
+    def _has_switched(self, instance: InstanceKey) -> bool:
+        state = self.decision.state(instance)
+        if state is None or state.candidates or not self.is_up(instance):
+            return False
+        return state.version == self.program.version and not lacks_server(self.program, state)
 
     # --- success ------------------------------------------------------------------------------
 
@@ -337,7 +347,9 @@ class Trial:
     def _failed_member(self, instance: InstanceKey) -> str:
         """How a member of this version has failed for good; "" if none has."""
         state = self.decision.state(instance)
-        for member in state.members if state and self._is_on_trial(state.epoch) else ():
+        if state is None or not self._is_on_trial(state.epoch):
+            return ""
+        for member in (*state.candidates, *state.members):
             if member.phase is MemberPhase.FAILED and member.version == self.program.version:
                 return f"{member.name} {member.ending}"
         return ""
@@ -372,7 +384,8 @@ class Trial:
         # It may wait for a slow member that creates its data. That is over if there is a good
         # version, or if only side members are missing.
         is_settled = self.rollout.good is not None or self._lacks_only_side_members(state)
-        if is_looping and is_settled and not self.program.healthy_within_s:
+        is_own_loop = is_looping and state is not None and not state.candidates
+        if is_own_loop and is_settled and not self.program.healthy_within_s:
             deadline_s = START_GRACE_S
         is_started = self.decision.allocation(instance).version == self.program.version
         if state is None or not is_started or state.age_s - state.updated_s <= deadline_s:
@@ -381,9 +394,12 @@ class Trial:
             return ""  # the deadline counts from the end of the outdated members
         if not self._is_on_trial(state.epoch):
             return ""
+        reason = f"it was not healthy within {deadline_s:g} s"
+        if state.candidates:
+            late = _troubled(state.candidates)
+            return Plain(f"{reason}: {late.name}: {late.problem}" if late else reason)
         if state.phase is not Phase.STARTING and not (self.is_up(instance) and self._is_ill(state)):
             return ""
-        reason = f"it was not healthy within {deadline_s:g} s"
         if state.problem and self.program.task.health is not None:
             return prefixed(reason, say(Code.UNHEALTHY, detail=state.problem))
         if code_of(state.problem_reason) in LOADS:
@@ -416,16 +432,16 @@ class Trial:
         has_ended = allocation.ended is not None and allocation.ended.epoch == epoch
         state = self.decision.state(instance)
         knows_members = features.MEMBERS.in_cluster(self.decision.cluster_version)
-        members = state.members if state and knows_members else ()
         return Failure(
             number=self.program.number,
             why=str(reason),
             cause=self.decision.stored_cause(reason),
             wall=self.decision.wall,
+            declared_wall=self.program.declared_wall if self.rollout.overlaps else 0.0,
             slot=instance[1],
             node=allocation.ended.node if allocation.ended and has_ended else allocation.node,
             epoch=epoch,
-            member=next((each.name for each in members if each.problem), ""),
+            member=_blamed(state) if state and knows_members else "",
         )
 
     # --- rollback -----------------------------------------------------------------------------
@@ -463,6 +479,10 @@ class Trial:
     def _note_on_data(self) -> str:
         """What becomes of the data that the failed version has written."""
         instance = self.name, "0"
+        if self.rollout.awaits_switch:
+            return "the failed version has got no traffic"
+        if self.rollout.overlaps and self.program.task.data:
+            return "its data stay as the failed version has left them"
         if not self.decision.stored.is_gated(instance):
             return ""
         node = self.decision.allocation(instance).node
@@ -525,6 +545,19 @@ class Trial:
         if program is not None:
             puts.append(Put(program_key, record_bytes(program)))
         return PlannedChange(Transaction(conditions, tuple(puts)), signals)
+
+
+def _troubled(members: Iterable[MemberState]) -> MemberState | None:
+    """The member that has failed for good, or else the first one with a problem."""
+    troubled = (each for each in members if each.problem)
+    return min(troubled, key=lambda each: each.phase is not MemberPhase.FAILED, default=None)
+
+
+def _blamed(state: InstanceState) -> str:
+    """`Failure.member`."""
+    if candidate := _troubled(state.candidates):
+        return Role.CANDIDATE.label(candidate.name)
+    return next((each.name for each in state.members if each.problem), "")
 
 
 def _how_it_ended(ended: InstanceEnd) -> Reason:

@@ -27,7 +27,9 @@ from muster_protocol.programs.exchange import (
 )
 from muster_protocol.programs.images import ImageLookup
 from muster_protocol.programs.members import digests_of
+from muster_protocol.programs.overlap import starting_first
 from muster_protocol.programs.records import Program, StoredRecord
+from muster_protocol.programs.rollouts import migration_wait_s
 from muster_protocol.programs.side_members import side_members
 from muster_protocol.programs.workloads import is_group
 from muster_protocol.scheduler.backends import start_delay_s
@@ -188,7 +190,11 @@ def _for_start(run: RunInstance, stored: StoredPrograms, lists: ListHolders) -> 
 def _with_side(order: Order, program: Program) -> Order:
     if not isinstance(order, RunInstance) or order.digests is None:
         return order
-    return replace(order, digests=replace(order.digests, side=side_members(program)))
+    digests = replace(order.digests, side=side_members(program))
+    if starting_first(program.task):
+        wait_s = migration_wait_s(program)
+        digests = replace(digests, migration_wait_s=wait_s, is_returned=program.is_returned)
+    return replace(order, digests=digests)
 
 
 def _check(row: _Checked, program: Program, send: DataOrder | None) -> CheckProgram:

@@ -12,10 +12,12 @@ from muster_protocol.programs.exchange import (
     Described,
     InstanceState,
     Measured,
+    MemberState,
     Phase,
     RunInstance,
     Usage,
 )
+from muster_protocol.programs.overlap import Role
 from muster_protocol.programs.reasons import Reason, cause_of
 
 _UNMEASURED: Final = Usage()
@@ -62,9 +64,12 @@ class TrackedInstance(msgspec.Struct):
         return self.was_asked_to_stop and (self.kill_at is None or self.kill_at <= at)
 
     def describe(self, described: Described, now: float) -> None:
-        """Take a report. The trial of new members begins when the outdated ones have ended."""
+        """Take a report. The trial of new members begins when the outdated ones have ended, and
+        again when the traffic has switched to them."""
         before = self.described
-        if any(each.is_outdated or described.version != before.version for each in before.members):
+        is_new = bool(before.members) and described.version != before.version
+        has_switched = bool(before.candidates) and not described.candidates
+        if is_new or has_switched or any(each.is_outdated for each in before.members):
             self.updated_s = max(0.0, now - self.began)
         self.described = described
 
@@ -73,10 +78,13 @@ class TrackedInstance(msgspec.Struct):
         run = self.run
         until = self.ended if self.has_ended else now
         usage = measured.usage.get(self.key, _UNMEASURED)
-        members = tuple(
-            replace(each, **asdict(measured.of_members.get((self.key, each.name), _UNMEASURED)))
-            for each in self.described.members
-        )
+
+        def with_usage(states: tuple[MemberState, ...], role: Role) -> tuple[MemberState, ...]:
+            used = (measured.of_members.get((self.key, role.label(x.name))) for x in states)
+            pairs = zip(states, used, strict=True)
+            return tuple(replace(state, **asdict(own or _UNMEASURED)) for state, own in pairs)
+
+        members = with_usage(self.described.members, Role.CURRENT)
         checks = (each.health for each in (run.task, *run.task.members))
         return InstanceState(
             name=run.name,
@@ -95,6 +103,8 @@ class TrackedInstance(msgspec.Struct):
             version=self.described.version or run.version,
             members=members,
             runs=self.described.runs,
+            candidates=with_usage(self.described.candidates, Role.CANDIDATE),
+            old_members=with_usage(self.described.old_members, Role.OLD),
             group_digest=run.digests.group if run.digests is not None and members else b"",
             updated_s=self.updated_s,
             lacks_check=not self.described.has_check

@@ -134,6 +134,7 @@ muster logs -f web             # and new ones, also when the program moves
 muster logs web --since 1h -n 1000
 muster logs -q web             # without time, host, key and call
 muster logs shop/db            # of one member of a group
+muster logs shop/web@candidate # of its new versions, before they got the traffic
 muster logs web --failed       # the last lines of its newest failure, even if that host is dead
 muster logs cart/anna          # of an agent with a key, and of the others in its shard
 muster logs --call 5f0c2a9be1d47733  # one call to an agent, and all that followed from it
@@ -199,8 +200,10 @@ def _call_logs(args: argparse.Namespace, context: Context) -> int:
 def _is_member(context: Context, name: str, key: str) -> bool:
     """Whether NAME/KEY means a member of a group, and neither an instance nor an agent."""
     from muster.client.errors import NotQuorate
+    from muster_protocol.programs.overlap import member_in
 
     context.require("programs.logs", name)
+    key = member_in(key)
     try:
         (row,) = listed(context, f"{name}/{key}").programs
     except NotQuorate:

@@ -251,6 +251,7 @@ def _note(row: ProgramRow, instance: InstanceRow) -> str:
     """The GPUs of an instance, why it does not run, its next run, and how it ended last."""
     notes = [_reworded(instance)]
     notes += [f"{each.name} has failed" for each in instance.members if each.state == "failed"]
+    notes += [f"{x.name} is {x.state}" for x in instance.members if x.role and x.state != "failed"]
     if instance.gpus:
         from muster_protocol.scheduler.gpus import format_gpus
 
@@ -446,6 +447,7 @@ def planned(result: ApplyResult) -> list[Block]:
 def _step(step: PutResult) -> list[str]:
     """The changes of one program. A daemon of an earlier release names only the fields."""
     from muster.scheduler.commands.differences import differences
+    from muster.scheduler.commands.notices import notice_lines
 
     if step.outcome == "created" and step.after is not None:
         return [f"create {step.name}: {_outline(step.after)}"]
@@ -455,7 +457,8 @@ def _step(step: PutResult) -> list[str]:
     if not lines:
         return [f"change {step.name}{_changes(step)}"]
     head = f"change {step.name}{_restarts(step)}:"
-    return [head, *(f"  {line}" for line in lines)]
+    notice = notice_lines(step.notice, step.after) if step.notice and step.after else []
+    return [head, *(f"  {line}" for line in (*lines, *notice))]
 
 
 def _restarts(result: PutResult) -> str:

@@ -14,9 +14,10 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from muster.control.cli import render
+from muster_protocol.programs.overlap import Role, member_in
 from muster_protocol.programs.postgres.declaration import is_database, is_database_address
 from muster_protocol.programs.reasons import Code, code_of, detail_of
-from muster_protocol.programs.rollouts import UP_S
+from muster_protocol.programs.rollouts import UP_S, deadline_s
 from muster_protocol.scheduler.overview import SLOW_STOP_S
 from muster_protocol.scheduler.progress_notes import step_of
 from muster_protocol.units import short_duration
@@ -102,6 +103,8 @@ def activity_of(row: ProgramRow, instance: InstanceRow) -> Activity | None:
         return None
     if instance.state == "starting":
         return _starting(name, row.program, instance)
+    if (overlap := _overlap(name, row.program, instance)) is not None:
+        return overlap
     if instance.state == "waiting" and not instance.note:
         return Activity(name=name, text="waiting for a host")
     is_outdated = instance.state == "running" and instance.version != row.program.version
@@ -152,6 +155,22 @@ def _noted(row: ProgramRow, instance: InstanceRow) -> Activity | None:
         text = "updating and verifying its replica"
         topic = "verify"
     return Activity(name=name, text=text, timeout_s=timeout_s, done=done, total=total, topic=topic)
+
+
+def _overlap(name: str, program: Program, instance: InstanceRow) -> Activity | None:
+    """The step of a release with `start-first`."""
+    timeout_s = WORK_TIMEOUT_S + deadline_s(program) + program.task.stop_within_s
+    for member in instance.members:
+        own = member_in(member.name)
+        if member.role == Role.OLD and instance.version != program.version:
+            text = f"waiting until {member.name} has finished its requests on {instance.node}"
+            return Activity(name=name, text=text, timeout_s=timeout_s)
+        if member.role == Role.CANDIDATE and member.state in ("starting", "running", "stopping"):
+            verb = "stopping" if member.state == "stopping" else "starting"
+            text = f"{verb} {own} on {instance.node}, while the old version serves"
+            detail = member.problem and f"so far: {member.problem}"
+            return Activity(name=name, text=text, timeout_s=timeout_s, detail=detail)
+    return None
 
 
 def _starting(name: str, program: Program, instance: InstanceRow) -> Activity:

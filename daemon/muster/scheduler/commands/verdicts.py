@@ -31,6 +31,7 @@ from muster_protocol.control.verdicts import (
     is_up,
     judge,
 )
+from muster_protocol.programs.overlap import member_in
 from muster_protocol.programs.reasons import Code
 from muster_protocol.programs.removal import removal_warning, rollback_warning
 from muster_protocol.programs.rollouts import UP_S
@@ -339,7 +340,8 @@ def _failed_rollout(context: Context, row: ProgramRow, rollout: RolloutRow) -> N
         hint = refusal.hint
     lines = [first]
     if rollout.epoch:
-        lines += last_lines(context, name, rollout.copy, rollout.epoch, rollout.member)
+        since = rollout.declared_wall
+        lines += last_lines(context, name, rollout.copy, rollout.epoch, rollout.member, since)
     if is_rolled_back:
         lines.append(f"{name} was rolled back to version {rollout.good}")
         hint = f"muster history {name} {rollout.number} shows what the failed version changes"
@@ -364,11 +366,19 @@ def _after_failure(row: ProgramRow) -> str:
     return joined(file_hint(row.program), f"{again}, {give_up}")
 
 
-def last_lines(context: Context, name: str, slot: str, epoch: int, member: str = "") -> list[str]:
-    """The end of one run's output, indented. `member`: only its lines, since the others run on."""
+def last_lines(
+    context: Context, name: str, slot: str, epoch: int, member: str = "", since: float = 0.0
+) -> list[str]:
+    """The end of one run's output, indented. `member`: only its lines, since the others run on.
+    `since`: a wall time before which other versions have written them."""
     try:
+        if member_in(member) != member:  # the old version has served, and logged, all the time
+            log = context.requests.programs_logs(
+                name=name, copy=slot, member=member, since=since, last=LINES, quiet=True
+            )
+            return [f"  {member}: {item.text.expandtabs()}" for item in log if item.epoch == epoch]
         log = context.requests.programs_logs(name=name, copy=slot, last=LINES_SEARCHED)
-        items = [item for item in log if item.epoch == epoch]
+        items = [item for item in log if item.epoch == epoch and item.wall >= since]
         texts = [item.text for item in items if not item.is_note]
         # After the others have stopped, notes repeat the lines of the member that failed a group.
         repeated = (item.text for item in items if item.is_note and item.text in texts)

@@ -59,6 +59,8 @@ from muster_protocol.programs.dependencies import stored_files, with_digests
 from muster_protocol.programs.host_ports import published_ports
 from muster_protocol.programs.hostnames import with_hostnames
 from muster_protocol.programs.images import containers
+from muster_protocol.programs.notices import notice_of
+from muster_protocol.programs.overlap import returning
 from muster_protocol.programs.plans import check_basis
 from muster_protocol.programs.records import (
     CLUSTER,
@@ -487,6 +489,7 @@ class DeclarationHandlers(LeaderHandlers):
             has_new_files = target.secrets_id != program.secrets_id
             is_job = target.task.once and not target.has_schedule
             after = self._changed(versions, program, target, has_new_files, restart=is_job)
+            after = returning(after) if target.number < program.number else after
             self._audit.command(caller, "rollback", {"program": name, "to": target.number})
             if program.task.agent != after.task.agent:
                 await agents.retain(records, name, program, is_withdrawn=True)
@@ -640,8 +643,12 @@ def _put_result(
     # A planned run ends before its program changes.
     is_new = after.version != before.version and not after.alike_since
     restarts = before.is_wanted and is_new and not before.has_schedule
+    needs_snapshot = versions.needs_snapshot(after)
+    notice = notice_of(
+        before, after, restarts=restarts, keeps_snapshot=needs_snapshot, is_gated=versions.is_gated
+    )
     result = p.PutResult(name=name, outcome=outcome, changes=changes, restarts=restarts)
-    needs_snapshot = after.data and after.on_failure == "rollback" and versions.has_good_version
+    result = replace(result, notice=notice if changes else None)
     replaced = members.changed_members(before, after)
     if not restarts or needs_snapshot or versions.is_gated or replaced is None:
         return result

@@ -24,6 +24,7 @@ from muster_protocol.control.exec import ExecItem, ExecParams, ExecSendParams
 from muster_protocol.errors import OutcomeUnknown, Refused
 from muster_protocol.programs.exchange import Phase
 from muster_protocol.programs.members import find_member
+from muster_protocol.programs.overlap import member_in
 from muster_protocol.programs.releases import exceeding
 from muster_protocol.scheduler.databases import primary_first
 from muster_protocol.scheduler.overview import InstanceView, Overview
@@ -166,7 +167,7 @@ def _candidates(overview: Overview, params: ExecParams) -> list[InstanceView]:
     if name not in overview.programs:
         raise no_program(name)
     if params.member:
-        find_member(name, overview.programs[name].task, params.member)
+        find_member(name, overview.programs[name].task, member_in(params.member))
     named = [
         each for each in overview.instances if each.name == name and params.slot in ("", each.slot)
     ]

@@ -27,6 +27,7 @@ from muster_protocol.control.programs import ProgramLogItem, ProgramLogsParams
 from muster_protocol.errors import MusterError, Refused, UsageError
 from muster_protocol.programs.last_lines import LAST_LINES_RECORDS, lines_key
 from muster_protocol.programs.members import find_member
+from muster_protocol.programs.overlap import labels_of, member_in
 from muster_protocol.programs.records import DECODERS, PROGRAMS
 from muster_protocol.scheduler.stored import no_program
 from muster_protocol.types import NodeId
@@ -59,6 +60,8 @@ class ProgramLogs:
         self._read = read
         self._params = params
         self._prefix = f"{params.member}: " if params.member else ""
+        self._prefixes = tuple(f"{x}: " for x in labels_of(params.member)) if params.member else ""
+        """A member's log includes the lines of its candidate and its old version, with labels."""
         self._newest: dict[NodeId, float] = {}
         """The time of the newest line of each host."""
         self._failures: Counter[NodeId] = Counter()
@@ -116,7 +119,7 @@ class ProgramLogs:
     def _shown(self, host: str, line: LogLine) -> ProgramLogItem | None:
         """A line as the client gets it; None if it is not wanted."""
         is_dropped = (self._params.quiet and line.is_note) or line.epoch < self._first_epoch
-        if is_dropped or not line.text.startswith(self._prefix):
+        if is_dropped or not line.text.startswith(self._prefixes):
             return None
         return _item(host, unlabelled(replace(line, text=line.text.removeprefix(self._prefix))))
 
@@ -151,7 +154,7 @@ class ProgramLogs:
         last = max(1, params.last)  # at least one, because we need to know the newest line
         while True:
             wanted = LogsWanted(
-                params.name, params.copy, last, params.since, containing=self._prefix
+                params.name, params.copy, last, params.since, containing=params.member
             )
             sent = await self._read_host(node, wanted, take)
             drops_lines = params.quiet or params.member
@@ -171,7 +174,7 @@ class ProgramLogs:
         self._first_epoch = entry.created if entry is not None else 0
         if entry is not None and self._params.member:
             task = DECODERS[PROGRAMS].decode(entry.value).task
-            find_member(self._params.name, task, self._params.member)
+            find_member(self._params.name, task, member_in(self._params.member))
         return entry is not None
 
     async def new(self, nursery: trio.Nursery) -> AsyncGenerator[ProgramLogItem]:

@@ -31,6 +31,7 @@ from muster_protocol.programs.agent_names import SHARDS, shard_of
 from muster_protocol.programs.conditions import Condition, Down, health_note, program_condition
 from muster_protocol.programs.exchange import InstanceState, Phase
 from muster_protocol.programs.member_jobs import jobs_of
+from muster_protocol.programs.overlap import Role
 from muster_protocol.programs.reasons import (
     LOADS,
     Code,
@@ -302,6 +303,7 @@ class ProgramRows:
             epoch=failure.epoch,
             note=failure.note,
             member=failure.member,
+            declared_wall=failure.declared_wall,
         )
 
     def _version(self, view: InstanceView, program: Program | None) -> int:
@@ -447,9 +449,15 @@ def _metrics(state: InstanceState) -> dict[str, Any]:
     calls = asdict(state.calls) if state.calls is not None else {}
     calls.pop("histogram", None)
     shown = {"restarts": state.restarts, "memory_bytes": state.memory_bytes, "cores": state.cores}
+    by_role = {
+        Role.CURRENT: state.members,
+        Role.CANDIDATE: state.candidates,
+        Role.OLD: state.old_members,
+    }
     members = [
         MemberRow(
-            name=each.name,
+            name=role.label(each.name),
+            role=role.value,
             state="stopping" if each.is_outdated else each.phase.value,
             image=each.image,
             problem=each.problem,
@@ -457,7 +465,8 @@ def _metrics(state: InstanceState) -> dict[str, Any]:
             memory_bytes=each.memory_bytes,
             cores=each.cores,
         )
-        for each in state.members
+        for role, states in by_role.items()
+        for each in states
     ]
     return {**shown, **calls, "members": members, "lacks_check": state.lacks_check}
 

@@ -148,6 +148,13 @@ class Versions:
             for allocation in self.allocations
         )
 
+    def needs_snapshot(self, after: Program) -> bool:
+        """Whether this declaration would start gated, so that a rollback can restore its volume."""
+        good = self.rollout.good if self.rollout is not None else None
+        if good is None or not (after.data and after.on_failure == "rollback"):
+            return False
+        return self.has_good_version and not rollouts.would_overlap(good, after)
+
     @property
     def next_number(self) -> int:
         """The number of a declaration that changes something."""

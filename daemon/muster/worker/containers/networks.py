@@ -19,9 +19,9 @@ import itertools
 import os
 import re
 import shutil
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import trio
 from msgspec.structs import replace
@@ -35,6 +35,7 @@ from muster.worker.instances import CannotStart
 from muster.worker.leftovers import LABEL
 from muster.worker.network_removal import remove_networks
 from muster_protocol.programs.exchange import RunInstance
+from muster_protocol.programs.overlap import starting_first
 from muster_protocol.programs.records import Task
 from muster_protocol.programs.rules.paths import mounts_of
 
@@ -55,6 +56,24 @@ HOSTS: Final = "/etc/hosts"
 
 LOW_PORTS: Final = "--sysctl=net.ipv4.ip_unprivileged_port_start=0"
 """Any user may bind port 80, as under Docker."""
+
+LANE_SUFFIXES: Final = ("--a", "--b")
+
+
+class Lane(NamedTuple):
+    """One of the two places in which the versions of a start-first member run in turn. `suffix`
+    ends the name of the container, and `options` are for `podman run`."""
+
+    suffix: str
+    address: ipaddress.IPv4Address
+    options: tuple[str, ...]
+
+
+class GroupNetwork(NamedTuple):
+    """`options`: of `podman run`, by member. Those of a start-first member are for its holder."""
+
+    options: dict[str, tuple[str, ...]]
+    lanes: dict[str, tuple[Lane, Lane]]
 
 
 class Networks:
@@ -91,9 +110,8 @@ class Networks:
         return f"its network needs DNS: {INSTALL}"
 
     @contextlib.asynccontextmanager
-    async def of(self, run: RunInstance) -> AsyncIterator[list[tuple[str, ...]]]:
-        """A new network for a group, which is removed after this block. Gives the options of
-        `podman run` for each member. Errors: CannotStart."""
+    async def of(self, run: RunInstance) -> AsyncIterator[GroupNetwork]:
+        """A new network for a group, which is removed after this block. Errors: CannotStart."""
         if reason := await self.why_not():
             raise CannotStart(reason)
         name = container_name(run.name, run.slot, f"{run.epoch}_{next(self._numbers)}")
@@ -101,12 +119,16 @@ class Networks:
             subnet, bridge = await self._create(name, run.name)
             self._bridges[run.epoch] = Bridge(bridge, (subnet,), has_dns=True)
             group = with_hostnames_as_aliases(run, self._node)
-            hosts_file = self._write_hosts_file(group, name, subnet)
+            hosts_file = self._write_hosts_file(_addresses(group, subnet), name, subnet)
+            options = member_options(group, name, subnet, hosts_file)
+            by_member = dict(zip(group.member_names, options, strict=True))
+            lanes = self._lanes(group, name, subnet)
             async with self._firewall.isolating(bridge):
-                yield member_options(group, name, subnet, hosts_file)
+                yield GroupNetwork(by_member, lanes)
         finally:
             self._bridges.pop(run.epoch, None)
-            (self._hosts_files / name).unlink(missing_ok=True)
+            for path in (self._hosts_files / name, *self._hosts_files.glob(f"{name}@*")):
+                path.unlink(missing_ok=True)
             self._podman.nursery.start_soon(self._remove, name, run)
 
     def bridge_of(self, member: RunInstance) -> Bridge:
@@ -124,11 +146,28 @@ class Networks:
             raise CannotStart(f"its network has no DNS, or no IPv4 subnet: {last_line(0, output)}")
         return ipaddress.IPv4Network(found[1]), found[2]
 
+    def _lanes(
+        self, group: Task, network: str, subnet: ipaddress.IPv4Network
+    ) -> dict[str, tuple[Lane, Lane]]:
+        """In each lane, the member's own names lead to that lane, so that a health check which uses
+        them tests the right version. Errors: CannotStart."""
+        numbers = itertools.count(len(group.members) + 2)
+
+        def lane(member: Task, suffix: str) -> Lane:
+            address = subnet[next(numbers)]
+            table = _addresses(group, subnet) | dict.fromkeys(_names(member.name, member), address)
+            hosts_file = self._write_hosts_file(table, f"{network}@{address}", subnet)
+            hosts = _hosts_options(member, table, hosts_file)
+            return Lane(suffix, address, (_join(network, (), address), LOW_PORTS, *hosts))
+
+        members = (each for each in group.members if each.name in starting_first(group))
+        first, second = LANE_SUFFIXES
+        return {each.name: (lane(each, first), lane(each, second)) for each in members}
+
     def _write_hosts_file(
-        self, group: Task, name: str, subnet: ipaddress.IPv4Network
+        self, members: Mapping[str, ipaddress.IPv4Address], name: str, subnet: ipaddress.IPv4Network
     ) -> Path | None:
         """The members' /etc/hosts; None if Podman can write it. Errors: CannotStart."""
-        members = {each: address for own, address in _members(group, subnet) for each in own}
         path = self._hosts_files / name
         try:
             base = Path(HOSTS).read_text(errors="replace") if Path(HOSTS).exists() else ""
@@ -143,7 +182,8 @@ class Networks:
 
     async def _remove(self, name: str, run: RunInstance) -> None:
         for member in run.task.member_names:
-            await self._podman.removed(container_name(run.name, run.slot, member))
+            for suffix in ("", *LANE_SUFFIXES):
+                await self._podman.removed(container_name(run.name, run.slot, member + suffix))
         await trio.to_thread.run_sync(remove_networks, f"label={LABEL}", f"name=^{name}$")
 
 
@@ -168,16 +208,30 @@ def member_options(
     """The options of `podman run` for each member; none for one that is not in the network. Errors:
     CannotStart."""
     members = _members(group, subnet)
-    entries = [f"--add-host={name}:{address}" for own, address in members for name in own]
-
-    def hosts(member: Task) -> list[str]:
-        has_own = HOSTS in (*mounts_of(member), *(file.path for file in member.files))
-        return entries if hosts_file is None or has_own else [f"--volume={hosts_file}:{HOSTS}"]
-
+    table = _addresses(group, subnet)
     return [
-        (_join(network, own, address), LOW_PORTS, *hosts(member)) if own else ()
+        (_join(network, own, address), LOW_PORTS, *_hosts_options(member, table, hosts_file))
+        if own
+        else ()
         for member, (own, address) in zip(group.members, members, strict=True)
     ]
+
+
+def _hosts_options(
+    member: Task, table: Mapping[str, ipaddress.IPv4Address], hosts_file: Path | None
+) -> list[str]:
+    has_own = HOSTS in (*mounts_of(member), *(file.path for file in member.files))
+    if hosts_file is None or has_own:
+        return [f"--add-host={name}:{address}" for name, address in table.items()]
+    return [f"--volume={hosts_file}:{HOSTS}"]
+
+
+def _addresses(group: Task, subnet: ipaddress.IPv4Network) -> dict[str, ipaddress.IPv4Address]:
+    """The address of each host name. Errors: CannotStart."""
+    table: dict[str, ipaddress.IPv4Address] = {}
+    for own, address in _members(group, subnet):
+        table |= {name: address for name in own if name not in table}
+    return table
 
 
 def _members(
@@ -185,7 +239,7 @@ def _members(
 ) -> list[tuple[list[str], ipaddress.IPv4Address]]:
     """The host names and the address of each member. Errors: CannotStart."""
     names = [_names(*each) for each in zip(group.member_names, group.members, strict=True)]
-    if len(names) > subnet.num_addresses - 3:
+    if len(names) + len(LANE_SUFFIXES) * len(starting_first(group)) > subnet.num_addresses - 3:
         raise CannotStart(f"its network {subnet} has too few addresses for {len(names)} members")
     addresses = [subnet[number + 2] for number in range(len(names))]  # the first is the gateway's
     return list(zip(names, addresses, strict=True))
@@ -201,5 +255,5 @@ def _names(name: str, member: Task) -> list[str]:
 
 
 def _join(network: str, names: Sequence[str], address: ipaddress.IPv4Address) -> str:
-    aliases = ",".join(f"alias={name}" for name in names)
-    return f"--network={network}:ip={address},mac=02:6d:{address.packed.hex(':')},{aliases}"
+    aliases = "".join(f",alias={name}" for name in names)
+    return f"--network={network}:ip={address},mac=02:6d:{address.packed.hex(':')}{aliases}"

@@ -152,7 +152,7 @@ def _member_of(instance: OrderedInstance, name: str) -> OrderedInstance:
         choices = ", ".join(f"{program}/{each}" for each in names)
         raise CannotStart(f"name a member of {program}: {choices}")
     for member in instance.running.members if isinstance(instance.running, Group) else ():
-        if member.name == name:
+        if member.label == name:
             return member
     raise CannotStart(NOT_RUNNING)
 

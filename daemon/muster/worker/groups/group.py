@@ -19,6 +19,9 @@ The group then goes on without it.
 in order. The others run on. They also do if a new migration fails: the members after it then wait
 for the next version, which runs it again. No member is replaced while a migration runs.
 
+**With `start-first`,** each new version goes through `Overlap` first, which may start it beside the
+old one. The group follows the old order until the switch, also for restarts and scheduled runs.
+
 **Members with a schedule** are not part of this sequence (`jobs`). Their runs stop first.
 
 **At the end of the lease** all are killed at once, because there is no time for a sequence. Only
@@ -28,7 +31,7 @@ the mounts wait for a moment: what still runs could otherwise write below their 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Final
 
 import trio
@@ -38,7 +41,8 @@ from muster.base.process_tree import Source
 from muster.base.world import Clock
 from muster.volumes.freeze import thaw
 from muster.worker.groups.jobs import Jobs
-from muster.worker.groups.member import Member, Shared, digest_in, waiting_state
+from muster.worker.groups.member import POLL_INTERVAL_S, Member, Shared, digest_in, waiting_state
+from muster.worker.groups.overlap import Overlap
 from muster.worker.instances import ExitStatus
 from muster_protocol.backoff import ExponentialBackoff
 from muster_protocol.programs.exchange import (
@@ -49,7 +53,8 @@ from muster_protocol.programs.exchange import (
     RunInstance,
 )
 from muster_protocol.programs.member_jobs import started_names
-from muster_protocol.programs.members import MIGRATION_WAIT_S_MAX, is_up_despite_problem
+from muster_protocol.programs.members import is_up_despite_problem
+from muster_protocol.programs.overlap import Role
 from muster_protocol.programs.reasons import Code, Plain, Reason, prefixed
 from muster_protocol.programs.records import Allocation, InstanceEnd, Program, Task
 from muster_protocol.programs.wording import say
@@ -63,17 +68,12 @@ SETTLE_S: Final = 5.0
 """A member that restarts alone, and has no health check, is up after this time. The leader waits as
 long for a program without a check."""
 
-CONNECT_TIMEOUT_S: Final = 30.0
-"""How long a replacement waits for a container that is just starting. If Podman is killed while it
-connects one, the member's address stays allocated."""
-POLL_INTERVAL_S: Final = 0.1
-
 EXCUSED_FAILURES_MAX: Final = 3
 """A member's count stays there while an earlier one is not up, and its backoff at 4 s."""
 
 
 class Group:
-    """A `RunningInstance`."""
+    """A `RunningInstance`, and the `RunningGroup` of its `Overlap`."""
 
     def __init__(
         self,
@@ -112,10 +112,11 @@ class Group:
             shared=shared,
             clock=clock,
             run_member=run_member,
-            stop_member=self._stop,
+            stop_member=self.stop,
             note=note,
-            on_change=self._changed,
+            on_change=self.changed,
         )
+        self._overlap = Overlap(run, self, shared=shared, clock=clock, note=note)
 
     @property
     def problem(self) -> Reason:
@@ -126,10 +127,10 @@ class Group:
     @property
     def members(self) -> list[Member]:
         """The members that have begun to start, and have not ended."""
-        return [each for each in self._with_jobs() if not each.has_ended.is_set()]
+        return [each for each in self._all_members() if not each.has_ended.is_set()]
 
-    def _with_jobs(self) -> list[Member]:
-        return [*self._members.values(), *self._jobs.running.values()]
+    def _all_members(self) -> list[Member]:
+        return [*self._members.values(), *self._jobs.running.values(), *self._overlap.members]
 
     @property
     def source(self) -> Source | None:
@@ -141,7 +142,8 @@ class Group:
         if source := self.source:
             thaw(source)  # it may be frozen for a snapshot, and would not get the signals
         self._must_stop.set()
-        self._changed()
+        self._overlap.cancel()
+        self.changed()
 
     def kill(self) -> None:
         self.ask_to_stop()
@@ -149,17 +151,49 @@ class Group:
 
     def update(self, run: RunInstance) -> None:
         """Replace the members that differ from this order, and follow its runs."""
+        if self.shared.holders:
+            self._run = replace(self._run, runs=run.runs)
+            self._overlap.wanted = run
+            self.changed()
+        else:
+            self.follow(run)
+
+    def follow(self, run: RunInstance, candidates: Sequence[Member] = ()) -> None:
+        self._members |= {each.name: each for each in candidates}
         is_new = run.version != self._run.version
         self._run = run
         for member in self._members.values():
             member.is_outdated |= member.digest != digest_in(run, member.name)
             if member.run.task.is_migration and member.outcome is MemberPhase.FAILED:
                 member.is_outdated |= is_new
-        self._changed()
+        if candidates:
+            self._report_health()
+        self.changed()
+
+    @property
+    def order(self) -> RunInstance:
+        return self._run
+
+    @property
+    def current(self) -> Mapping[str, Member]:
+        return self._members
+
+    def start(self, run: RunInstance, name: str, role: Role) -> Member:
+        member = Member(run, name, self.shared, self._on_member_event, role)
+        member.began = self._clock.now()
+        member.is_replacement = run.version != self._first_version
+        if member.is_optional and member.is_replacement:
+            self._note(f"{name}: a rollback runs no migration")
+            member.skip()
+        else:
+            self._nursery.start_soon(self._supervise, member)
+        return member
 
     async def wait(self) -> ExitStatus:
         async with trio.open_nursery() as self._nursery:
             self._nursery.start_soon(self._kill_all)
+            if self.shared.holders:
+                self._nursery.start_soon(self._overlap.run)
             while not self._must_stop.is_set():
                 self._has_changed = trio.Event()
                 self._jobs.follow(self._run, self._nursery)
@@ -168,8 +202,10 @@ class Group:
                 else:
                     self._start_next()
                 await self._has_changed.wait()
-            for member in reversed(self._with_jobs()):
-                await self._stop(member)
+            for name in reversed(dict.fromkeys(each.name for each in self._all_members())):
+                async with trio.open_nursery() as versions:
+                    for member in (each for each in self._all_members() if each.name == name):
+                        versions.start_soon(self.stop, member)
             self._nursery.cancel_scope.cancel()
         return self._status
 
@@ -180,18 +216,11 @@ class Group:
             if name in self._jobs.running:  # it has had a schedule, and its last run is stopping
                 break
             if name not in self._members:
-                member = self._new_member(name)
-                member.began = self._clock.now()
-                member.is_replacement = self._run.version != self._first_version
-                self._nursery.start_soon(self._supervise, member)
-                self._changed()
+                self._members[name] = self.start(self._run, name, Role.CURRENT)
+                self.changed()
             if not self._members[name].lets_next_start:
                 break
         self._members = {name: self._members[name] for name in names if name in self._members}
-
-    def _new_member(self, name: str) -> Member:
-        self._members[name] = Member(self._run, name, self.shared, self._on_member_event)
-        return self._members[name]
 
     async def _remove(self, member: Member) -> None:
         await self._await_migration()
@@ -199,18 +228,18 @@ class Group:
             return  # all members stop now, in their order
         what = "replaced" if member.name in self._run.task.member_names else "removed"
         self._note(f"{member.name}: it is {what}, while the group runs on")
-        with self._clock.move_on_after(CONNECT_TIMEOUT_S):
-            while member.lacks_container and self._goes_on(member):
-                await self._clock.sleep(POLL_INTERVAL_S)
-        await self._stop(member)
+        await member.await_connection(self._clock)
+        if self._must_stop.is_set():
+            return
+        await self.stop(member)
         del self._members[member.name]
         self._report_health()
 
     async def _await_migration(self) -> None:
         """It may have started after the report on which the leader has decided."""
         for member in self.members:
-            left_s = member.began + MIGRATION_WAIT_S_MAX - self._clock.now()
-            if member.run.task.is_migration and left_s > 0:
+            left_s = member.awaited_until - self._clock.now()
+            if left_s > 0 and member.role is Role.CURRENT:
                 self._note(f"{member.name}: the next version waits for the end of this migration")
                 with self._clock.move_on_after(left_s):
                     while self._goes_on(member):
@@ -221,9 +250,10 @@ class Group:
 
     # --- reports ------------------------------------------------------------------------------
 
-    def _changed(self) -> None:
+    def changed(self) -> None:
         """Wake `wait`, and report the members if their state is new."""
         self._has_changed.set()
+        self._overlap.wake()
         run = self._run
         wanted = dict(zip(run.task.member_names, run.task.members, strict=True))
         states = {name: waiting_state(run, name, wanted[name]) for name in started_names(run.task)}
@@ -240,6 +270,8 @@ class Group:
         tasks = wanted | {name: each.run.task for name, each in self._members.items()}
         has_check = any(task.health for task in tasks.values())
         described = Described(run.epoch, run.version, members, has_check, self._jobs.reports(run))
+        if self.shared.holders:
+            described = self._overlap.added_to(described)
         if described != self._described:
             self._described = described
             self._describe(described)
@@ -251,6 +283,8 @@ class Group:
             member.is_dead.set()
         elif member.is_outdated:
             return  # its check may fail while it stops
+        elif member.role is Role.CANDIDATE:
+            self._overlap.on_check(member, event)
         elif event.may_go_on and event.why:
             self._set_problem(member, event.why)
         elif event.may_go_on and not task.once:
@@ -261,18 +295,18 @@ class Group:
         elif event.why and task.restarts_alone:
             member.failed_check = event.why
             self._set_problem(member, event.why)
-            self._nursery.start_soon(self._stop, member)
+            self._nursery.start_soon(self.stop, member)
         elif event.why:
             member.problem = event.why
             reason = f"{member.name}: {event.why}"
             self._blame(member, ExitStatus(0, Plain(reason)))
             self._report(replace(event, why=reason))  # the worker then stops the group
-        self._changed()
+        self.changed()
 
     def _set_problem(self, member: Member, reason: Reason) -> None:
         member.problem = reason
         self._report(HealthChecked(self._run.epoch, prefixed(member.name, reason), may_go_on=True))
-        self._changed()
+        self.changed()
 
     def _set_up(self, member: Member, problem: str = "") -> None:
         member.is_up = True
@@ -292,7 +326,7 @@ class Group:
         is_troubled = has_problem and not is_up_despite_problem(task)
         if are_up and not (is_troubled or self._must_stop.is_set()):
             self.is_up.set()
-        self._changed()
+        self.changed()
 
     def _blame(self, member: Member, status: ExitStatus) -> None:
         """The first failure is the reason for the group's end."""
@@ -309,6 +343,10 @@ class Group:
             began = self._clock.now()
             status = await self._run_to_end(member, settle_s)
             lived_s = self._clock.now() - began
+            if member.role is Role.CANDIDATE:
+                self._overlap.on_end(member, status)
+                self.changed()
+                return
             if self._must_stop.is_set() or member.is_outdated or self._finish(member, status):
                 return
             task = member.run.task
@@ -330,6 +368,11 @@ class Group:
         """Let the group go on without a member that has ended. False if it cannot do that."""
         task = member.run.task
         has_failed = bool(status.code or status.why)
+        if has_failed and member.is_optional:
+            self._note(f"{member.name}: {status.ending}, which is ignored after a rollback")
+            member.outcome = MemberPhase.DONE
+            self._set_up(member)
+            return True
         if has_failed and task.is_migration and self.is_up.is_set():
             self._note(f"{member.name}: {status.ending}, so the members after it do not start")
             member.outcome = MemberPhase.FAILED
@@ -367,9 +410,11 @@ class Group:
     async def _follow_start(self, member: Member, settle_s: float) -> None:
         task = member.run.task
         await member.has_started.wait()
+        if member.role is Role.CANDIDATE:
+            return
         if not task.awaits_health and not task.once:
             member.lets_next_start = True
-        self._changed()
+        self.changed()
         if not member.problem and task.once:
             self._set_problem(member, Plain("it has not finished yet"))
         if not member.problem and member.must_settle:
@@ -389,12 +434,13 @@ class Group:
             await self._must_stop.wait()
         if self._must_stop.is_set() or member.is_outdated:
             return False
-        again = self._new_member(member.name)
+        again = Member(self._run, member.name, self.shared, self._on_member_event)
+        self._members[member.name] = again
         again.problem = member.problem
         again.failures = member.failures
         again.lets_next_start = member.lets_next_start
         again.is_replacement = member.is_replacement
-        self._changed()
+        self.changed()
         return True
 
     def _fail(self, member: Member, status: ExitStatus, failures: int) -> None:
@@ -412,10 +458,10 @@ class Group:
 
     # --- the end ------------------------------------------------------------------------------
 
-    async def _stop(self, member: Member) -> None:
+    async def stop(self, member: Member) -> None:
         if not member.has_ended.is_set():
             member.ask_to_stop()
-            self._changed()
+            self.changed()
             with self._clock.move_on_after(member.run.task.stop_within_s):
                 await member.has_ended.wait()
         if not member.has_ended.is_set():
@@ -425,7 +471,7 @@ class Group:
     async def _kill_all(self) -> None:
         await self._must_die.wait()
         mounts = [member for member in self._members.values() if member.run.task.is_mount]
-        others = [member for member in self._with_jobs() if member not in mounts]
+        others = [member for member in self._all_members() if member not in mounts]
         for member in others:
             member.kill()
         with self._clock.move_on_after(MOUNTS_WAIT_S):

@@ -75,10 +75,8 @@ class GroupSetup:
                         variables=volume_variables(task, below=self._commands.data_below),
                     )
                 if task.has_network:
-                    options = await cleanup.enter_async_context(networks.of(run))
-                    shared = replace(
-                        shared, networks=dict(zip(task.member_names, options, strict=True))
-                    )
+                    network = await cleanup.enter_async_context(networks.of(run))
+                    shared = replace(shared, networks=network.options, lanes=network.lanes)
             if instance.preparing.cancelled_caught:
                 raise CannotStart(STOPPED_EARLY)
             yield shared

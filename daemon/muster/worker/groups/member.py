@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import math
 import sys
 from collections.abc import Callable, Mapping
 from functools import partial
+from typing import Final, Protocol
 
 import msgspec
 import trio
 from msgspec.structs import replace
 
+from muster.base.world import Clock
+from muster.worker.containers.networks import Lane
 from muster.worker.groups.parents import Parent
 from muster.worker.instances import OrderedInstance, RunningInstance
 from muster_protocol.programs.exchange import (
@@ -19,9 +23,27 @@ from muster_protocol.programs.exchange import (
     MemberState,
     RunInstance,
 )
+from muster_protocol.programs.members import MIGRATION_WAIT_S_MAX
+from muster_protocol.programs.overlap import Role
 from muster_protocol.programs.reasons import Reason
 from muster_protocol.programs.records import Task
 from muster_protocol.scheduler.instances import FAILURES_MAX
+
+CONNECT_TIMEOUT_S: Final = 30.0
+"""How long a replacement waits for a container that is just starting. If Podman is killed while it
+connects one, the member's address stays allocated."""
+POLL_INTERVAL_S: Final = 0.1
+
+
+class Holder(Protocol):
+    """Keeps the address and the ports of a start-first member, whose versions use two lanes in
+    turn (`holders`)."""
+
+    lanes: tuple[Lane, Lane]
+    """The first one is that of the current version."""
+
+    async def forward_to(self, lane: Lane) -> None:
+        """Send new connections there. Open ones stay where they are. Errors: CannotStart."""
 
 
 class Shared(msgspec.Struct, frozen=True, kw_only=True):
@@ -34,6 +56,9 @@ class Shared(msgspec.Struct, frozen=True, kw_only=True):
     """For its commands."""
     networks: Mapping[str, tuple[str, ...]] = {}
     """For a group with a network: the options of `podman run` for each member."""
+    lanes: Mapping[str, tuple[Lane, Lane]] = {}
+    holders: Mapping[str, Holder] = {}
+    """Both are for the start-first members."""
 
 
 class Member(OrderedInstance):
@@ -45,6 +70,7 @@ class Member(OrderedInstance):
         name: str,
         shared: Shared,
         report: Callable[[Member, HealthChecked | Killed], object],
+        role: Role = Role.CURRENT,
     ) -> None:
         task = group.task.member(group.task.member_names.index(name))
         if task.schedule is not None:
@@ -53,6 +79,9 @@ class Member(OrderedInstance):
             task = replace(task, environment={**task.environment, **shared.variables})
         if task.health is not None and task.restart == "no":  # its check only reports
             task = replace(task, health=replace(task.health, failures=sys.maxsize))
+        holder = shared.holders.get(name)
+        self.lane = holder.lanes[role is Role.CANDIDATE] if holder is not None else None
+        self.role = role
         self.own_secrets = group.task.secrets_of(name)
         secrets = {
             entry.rpartition("/")[2]: content
@@ -65,6 +94,8 @@ class Member(OrderedInstance):
         self._may_group_overlap = group.task.may_overlap
         has_own_network = task.container is not None and task.container.network
         self.network = () if has_own_network else shared.networks.get(name, ())
+        if self.lane is not None:
+            self.network = self.lane.options
         self.digest = digest_in(group, name)
         self.is_replacement = False
         """It has joined a group that was running already."""
@@ -88,10 +119,28 @@ class Member(OrderedInstance):
         self.has_ended = trio.Event()
 
     @property
+    def label(self) -> str:
+        return self.role.label(self.name)
+
+    @property
+    def is_optional(self) -> bool:
+        """Whether it is a migration that the data may have outgrown (`Program.is_returned`)."""
+        digests = self.run.digests
+        return self.run.task.is_migration and digests is not None and digests.is_returned
+
+    @property
+    def awaited_until(self) -> float:
+        """Until this time, a new version waits for its end."""
+        if not self.run.task.is_migration:
+            return -math.inf
+        declared_s = self.run.digests.migration_wait_s if self.run.digests is not None else 0.0
+        return self.began + (declared_s or MIGRATION_WAIT_S_MAX)
+
+    @property
     def restarts_without_leader(self) -> bool:
         """After its last allowed failure, the whole group stops."""
         is_alone = self.run.task.restarts_alone and self.failures + 1 < FAILURES_MAX
-        return is_alone or self._may_group_overlap
+        return is_alone or self._may_group_overlap or self.role is Role.CANDIDATE
 
     @property
     def must_settle(self) -> bool:
@@ -128,6 +177,19 @@ class Member(OrderedInstance):
     def started(self, running: RunningInstance) -> None:
         super().started(running)
         self.has_started.set()
+
+    def skip(self) -> None:
+        """Count it as done without running it."""
+        self.outcome = MemberPhase.DONE
+        self.is_up = self.lets_next_start = True
+        self.is_dead.set()
+        self.has_ended.set()
+
+    async def await_connection(self, clock: Clock) -> None:
+        """Call this before a stop after which its address is needed again."""
+        with clock.move_on_after(CONNECT_TIMEOUT_S):
+            while self.lacks_container and not (self.has_ended.is_set() or self.stopping.is_set()):
+                await clock.sleep(POLL_INTERVAL_S)
 
 
 def waiting_state(group: RunInstance, name: str, task: Task) -> MemberState:

@@ -21,7 +21,7 @@ from __future__ import annotations
 import contextlib
 import os
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
 from typing import BinaryIO, Final, NamedTuple
@@ -160,9 +160,9 @@ class InstanceLog:
         run: RunInstance,
         clock: Clock,
         group: InstanceLog | None = None,
-        member: str = "",
+        label: Callable[[], str] = str,
     ) -> None:
-        """`group`: the log of all members, if this is the one of `member`."""
+        """`group`: the log of all members, if this is that of one. `label` returns its name."""
         self.is_complete = trio.Event()
         """Set when `capture` has ended."""
         self.job: JobOutput | None = None
@@ -174,15 +174,19 @@ class InstanceLog:
         self._run = run
         self._clock = clock
         self._group = group or self
-        self._prefix = f"{member}: ".encode() if member else b""
+        self._label = label
         self.recent: dict[bytes, deque[bytes]] = {} if group is None else group.recent
         """The last lines of each member, by its prefix. The one that wrote last comes last."""
         self._next = 0.0
         """The earliest time for the next line."""
 
-    def of_member(self, member: str) -> InstanceLog:
-        """The same log for one member of a group. Each line begins with its name."""
-        return InstanceLog(self._logs, self._run, self._clock, self, member)
+    def of_member(self, label: Callable[[], str]) -> InstanceLog:
+        """The same log for one member of a group. Each line begins with its present label."""
+        return InstanceLog(self._logs, self._run, self._clock, self, label)
+
+    @property
+    def _prefix(self) -> bytes:
+        return f"{label}: ".encode() if (label := self._label()) else b""
 
     def note(self, text: str) -> None:
         """Add a note of the worker. Of equal ones about the shards of a class, the first counts."""
@@ -242,10 +246,10 @@ class InstanceLog:
             self.job.end()
 
     def _add(self, lines: bytes, marker: bytes) -> None:
-        if self._prefix:
-            size = max(1, LINE_BYTES_MAX - len(self._prefix))  # each piece names its member
+        if prefix := self._prefix:
+            size = max(1, LINE_BYTES_MAX - len(prefix))  # each piece names its member
             lines = b"\n".join(
-                self._prefix + line[at : at + size]
+                prefix + line[at : at + size]
                 for line in lines.split(b"\n")
                 for at in range(0, len(line) or 1, size)
             )
