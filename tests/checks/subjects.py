@@ -112,6 +112,7 @@ ON_HOSTS: Final = {
     "acceptance-shared": OnHosts(1.5, "shared"),
     "acceptance-site": OnHosts(6),
     "acceptance-stacks": OnHosts(4, "ingress"),
+    "acceptance-start_first": OnHosts(4, "worker"),
     "acceptance-tutorial": OnHosts(3, "docs examples"),
     "acceptance-weights": OnHosts(1.5, "blobs"),
     "kernel-memory": OnHosts(2, is_heavy=True),

@@ -25,6 +25,7 @@ import trio
 from muster.base.logs import Logger
 from muster.base.netfilter.ruleset import Ruleset, run
 from muster.base.world import Clock
+from muster.worker.containers.bridge_macs import interface_index, pin_mac
 from muster.worker.containers.podman import Podman, last_line
 from muster.worker.firewall_rules import Attachment
 from muster.worker.host.firewall import POLL_INTERVAL_S, Firewall
@@ -95,6 +96,8 @@ class PodmanRules:
         self._logger = logger
         self._watched: dict[str, _Watched] = {}
         self._added = trio.Event()
+        self._pinned: dict[str, int] = {}
+        """The index of each bridge whose MAC address was pinned."""
 
     @contextlib.contextmanager
     def watching(
@@ -115,6 +118,7 @@ class PodmanRules:
                 self._added = trio.Event()
                 await self._added.wait()
             await self._clock.sleep(POLL_INTERVAL_S)
+            await self._pin_macs()
             ruleset = await self._firewall.repair()
             due = {name: x for name, x in self._watched.items() if x.ruleset is not ruleset}
             # A retry goes alone, so that one container's error does not concern the others.
@@ -126,6 +130,17 @@ class PodmanRules:
             await self._check(cut_off)
             for name, watched in sorted(due.items(), key=lambda item: not item[1].attachment.ports):
                 await self._check({name: watched})
+
+    async def _pin_macs(self) -> None:
+        used = [(x.name, each) for each in self._watched.values() for x in each.attachment.bridges]
+        for bridge, watched in used:
+            index = interface_index(bridge)
+            if index not in (0, self._pinned.get(bridge)) and _is_running(watched.instance):
+                self._pinned[bridge] = index
+                try:
+                    await trio.to_thread.run_sync(pin_mac, bridge)
+                except LocalError as error:
+                    self._logger.warning("firewall.mac-not-pinned", bridge=bridge, why=str(error))
 
     async def _check(self, containers: Mapping[str, _Watched]) -> None:
         now = self._clock.now()

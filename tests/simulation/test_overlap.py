@@ -1,0 +1,280 @@
+"""Releases with `start-first`: the real commands, handlers, scheduler and groups, in virtual time."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from testkit import deployments
+from testkit.overlap_hosts import OverlapHosts
+
+VOLUME = 'data = "/srv/web"\n'
+ROLLBACK = 'on-failure = "rollback"\n'
+FILE = """
+[web]
+network = "private"
+healthy-within = "20s"
+{head}
+[[web.members]]
+name = "db"
+image = "localhost/db"
+command = "x {db}"
+[[web.members]]
+name = "migrate"
+image = "localhost/app"
+command = "x {migrate}"
+migration = true
+[[web.members]]
+name = "app"
+image = "localhost/app"
+command = "x {app}"
+health = "127.0.0.1:80"
+restart = "alone"
+stop-after = "1m"
+start-first = {first}
+[[web.members]]
+name = "nginx"
+image = "localhost/nginx"
+command = "x 0 good 0"
+route = "web.test:80"
+[[web.members]]
+name = "worker"
+image = "localhost/app"
+command = "x {worker}"
+restart = "alone"
+[[web.members]]
+name = "nightly"
+image = "localhost/app"
+command = "x {tag} good 1"
+cron = "@yearly"
+zone = "UTC"
+"""
+
+
+class Site(deployments.Deployments):
+    def __init__(self, monkeypatch, directory, head="", seed=1, first="true"):
+        monkeypatch.setattr(deployments, "LedgerHosts", OverlapHosts)
+        super().__init__(monkeypatch, seed=seed)
+        self.file = directory / "web.toml"
+        self.settings = {"head": head, "first": first, "db": "0 good 0"}
+        done = self.apply(1)
+        assert done.code == 0, done
+        self.observe()
+
+    def write(self, tag, **behaviours):
+        """`behaviours`: such as app="crashes 2"."""
+        members = {"migrate": "good 2", "app": "good 2", "worker": "good 0"} | behaviours
+        commands = {name: f"{tag} {each}" for name, each in members.items()}
+        self.file.write_text(FILE.format(tag=tag, **self.settings, **commands))
+
+    def apply(self, tag, *, at_step=lambda _: None, **behaviours):
+        self.write(tag, **behaviours)
+        return self.muster("apply", "--yes", str(self.file), at_step=at_step)
+
+    def plan(self, tag):
+        self.write(tag)
+        return self.muster("apply", "--dry-run", str(self.file)).out
+
+    def begin(self, tag, until, **behaviours):
+        """Declare a release, whose command dies. Returns when the ledger has the line `until`."""
+        self.write(tag, **behaviours)
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr("muster.scheduler.commands.apply._wait", lambda *_: 0)
+            assert self.muster("apply", "--yes", str(self.file)).code == 0
+        heap = self.hosts.heap
+        heap.run_until(heap.now + 120.0, lambda: not until or until in self.hosts.ledger)
+        assert not until or until in self.hosts.ledger
+
+    def observe(self):
+        """The answers that the visitor has got since the last call, and the lines of the ledger."""
+        answers, ledger = self.hosts.answers, self.hosts.ledger
+        self.hosts.answers, self.hosts.ledger = [], []
+        changes = zip(answers, [0, *answers], strict=False)
+        return [answer for answer, before in changes if answer != before], ledger
+
+    def assert_only(self, tag):
+        self.run(30.0)
+        assert self.hosts.containers() == [f"app {tag}", "db 0", "nginx 0", f"worker {tag}"]
+        assert self.hosts.answers[-1] == str(tag)
+        assert self.ask("programs.list").programs[0].verdict in ("up", "rolled-back")
+
+    def home(self):
+        (instance,) = self.hosts.instances.values()
+        return instance.host
+
+    def epoch(self):
+        (epoch,) = self.hosts.instances
+        return epoch
+
+
+@pytest.fixture
+def make_site(monkeypatch, tmp_path):
+    sites = []
+
+    def make(*args, **options):
+        sites.append(Site(monkeypatch, tmp_path, *args, **options))
+        return sites[-1]
+
+    yield make
+    for site in sites:
+        site.hosts.loop.close()
+
+
+def test_a_release_migrates_switches_and_then_replaces_the_worker(make_site):
+    site = make_site(VOLUME + ROLLBACK)
+    epoch = site.epoch()
+    done = site.apply(2)
+    assert done.code == 0, done
+    assert "visitors notice no pause" in done.out
+    assert "a failure would not roll the data back" in done.out
+    answers, ledger = site.observe()
+    assert answers == ["1", "2"]
+    assert ledger == [
+        *("start migrate 2", "end migrate 2", "start app 2"),
+        *("end worker 1", "start worker 2", "end app 1"),
+    ]
+    assert site.epoch() == epoch
+
+
+@pytest.mark.parametrize(
+    ("member", "behaviour"),
+    [("migrate", "crashes 1"), ("migrate", "hangs 0"), ("app", "crashes 1"), ("app", "hangs 0")],
+)
+def test_a_failure_before_the_switch_changes_nothing(make_site, member, behaviour):
+    site = make_site(VOLUME)
+    done = site.apply(2, **{member: behaviour})
+    assert done.code == 1
+    assert f" {member}" in done.stderr
+    assert "was rolled back to version 1" in done.stderr
+    site.assert_only(1)
+    answers, ledger = site.observe()
+    assert answers == ["1"]
+    assert all(line.endswith(" 2") for line in ledger)
+
+
+@pytest.mark.parametrize(("head", "last"), [(ROLLBACK, 1), ("", 2)])
+def test_a_failure_after_the_switch_follows_on_failure_and_keeps_the_data(make_site, head, last):
+    site = make_site(VOLUME + head)
+    epoch = site.epoch()
+    assert site.apply(2, worker="crashes 1").code == 1
+    answers, ledger = site.observe()
+    assert answers == ["1", "2", "1"][: 4 - last]
+    assert "start migrate 1" not in ledger
+    assert site.epoch() == epoch
+
+
+def test_after_a_rollback_the_old_migration_cannot_block_a_failover(make_site, monkeypatch):
+    site = make_site(VOLUME)
+    assert site.apply(2).code == 0
+    assert site.muster("rollback", "web", "--yes").code == 0
+    answers, ledger = site.observe()
+    assert answers == ["1", "2", "1"]
+    assert "start migrate 1" not in ledger
+    site.hosts.rejecting = "1"
+    site.settings["db"] = "0 good 0.1"  # a release with the same migration
+    assert site.apply(1).code == 0
+    site.hosts.reboot(site.home(), 200.0)
+    site.run(30.0)
+    site.assert_only(1)
+    assert "end migrate 1" in site.observe()[1]
+    assert site.muster("restart", "web/migrate").code == 1
+
+
+def test_an_old_member_that_crashes_restarts_with_its_own_version(make_site):
+    site = make_site()
+    site.begin(2, "start migrate 2", migrate="good 15")
+    (instance,) = site.hosts.instances.values()
+    (old,) = (each for each in instance.containers if each.member.name == "app")
+    site.hosts.loop.call(old.kill)
+    site.run(8.0)
+    assert site.observe()[0] == ["1", None, "1"]
+    site.assert_only(2)
+
+
+def test_a_scheduled_run_has_the_old_code_until_the_switch(make_site):
+    site = make_site()
+    site.begin(2, "start migrate 2", migrate="good 10")
+    assert site.muster("start", "web/nightly").code == 0
+    site.assert_only(2)
+    assert site.muster("start", "web/nightly").code == 0
+    site.run(5.0)
+    runs = [line for line in site.observe()[1] if line.startswith("start nightly")]
+    assert runs == ["start nightly 1", "start nightly 2"]
+
+
+def test_a_second_release_waits_for_the_migration_and_for_open_requests(make_site):
+    site = make_site()
+    site.hosts.drain_s = 45.0  # longer than the deadline
+    site.begin(2, "start migrate 2", migrate="good 10")
+    assert site.apply(3).code == 0
+    assert "app 1" in site.hosts.containers()
+    done = site.apply(4)
+    assert done.code == 0, done
+    assert "waiting until app@old has finished its requests" in done.stderr
+    answers, ledger = site.observe()
+    assert answers == ["1", "3", "4"]
+    assert ledger.index("end migrate 2") < ledger.index("start migrate 3")
+    assert ledger.index("end app 1") < ledger.index("start migrate 4")
+
+
+def test_the_restart_of_a_member_overlaps(make_site):
+    site = make_site(VOLUME + ROLLBACK)
+    assert site.muster("restart", "web/app").code == 0
+    assert site.observe() == (["1"], ["start app 1", "end app 1"])
+
+
+def test_a_release_that_changes_the_database_pauses_and_says_so(make_site):
+    site = make_site()
+    site.settings["db"] = "0 good 1"
+    done = site.apply(2)
+    assert done.code == 0
+    assert "visitors notice a pause, because the old version of db stops before" in done.out
+    assert site.observe()[0] == ["1", None, "2"]
+
+
+def test_the_plan_suggests_start_first_which_costs_one_pause(make_site):
+    site = make_site(VOLUME + ROLLBACK, first="false")
+    plan = site.plan(2)
+    assert "visitors notice a pause, because `on-failure rollback` stops the whole group" in plan
+    assert "a failure would roll the data back" in plan
+    assert "`start-first` on app would avoid the pause" in plan
+    site.settings["first"] = "true"
+    assert site.apply(2).code == site.apply(3).code == 0
+    assert site.observe()[0] == ["1", None, "2", "3"]
+
+
+STEPS = ("", "start migrate 2", "start app 2", "end worker 1", "start worker 2", "end app 1")
+BAD = ({}, {}, {"app": "crashes 2"}, {"migrate": "crashes 2"}, {"migrate": "hangs 0"})
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(40))
+def test_exactly_one_version_serves_whatever_dies_during_a_release(make_site, seed):
+    rng = random.Random(seed)
+    site = make_site(VOLUME + rng.choice(("", ROLLBACK)), seed)
+    hosts = site.hosts
+    hosts.drain_s = rng.choice((0.5, 8.0))
+    behaviours = rng.choice(BAD)
+    site.begin(2, rng.choice(STEPS[: 2 if behaviours else None]), **behaviours)
+    faults = rng.sample(("leader", "leader", "worker", "host", "release"), rng.randint(1, 3))
+    last = 1 if behaviours else 2
+    home = site.home()
+    for fault in faults:
+        site.run(rng.uniform(0.0, 4.0))
+        if fault == "leader":
+            hosts.elect()
+        elif fault == "worker":
+            hosts.kill_worker(home)
+        elif fault == "host":
+            hosts.reboot(home, 40.0)
+        else:
+            site.begin(last := 3, "")
+    site.run(80.0)
+    site.assert_only(last)
+    answers, ledger = site.observe()
+    assert not hosts.stored().allocations["web", "0"].record.origin.kept_on
+    assert not behaviours or "2" not in answers
+    if {"worker", "host"}.isdisjoint(faults):
+        assert None not in answers
+        assert "cut migrate 2" not in ledger or behaviours == {"migrate": "hangs 0"}
