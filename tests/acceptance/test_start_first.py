@@ -128,7 +128,7 @@ def test_checks_and_commands_reach_the_version_that_they_name(host):
         assert "visitors notice no pause" in apply_group(host, 2, check=by_port)
         assert members(host) == {"app": "running", "app@old": "stopping"}
         for target, version in (("app", "2"), ("app@old", "1")):
-            assert host.run(f"muster exec shop/{target} -- printenv VERSION").strip() == version
+            assert host.run(f"muster exec shop/{target} -- env").count(f"VERSION={version}") == 1
         assert host.run("curl -s 127.0.0.1:8123/cgi-bin/page").split()[0] == "2"
         assert "app@candidate: serves 2" in host.run("muster logs shop/app")
         until(lambda: members(host) == {"app": "running"}, "the old version does not end")

@@ -1,4 +1,4 @@
-"""Releases with `start-first`: the real commands, handlers, scheduler and groups, in virtual time."""
+"""Releases with `start-first`: the real commands, scheduler and groups, in virtual time."""
 
 from __future__ import annotations
 

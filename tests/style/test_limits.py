@@ -250,6 +250,8 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
         "group member that restarts alone": [protocol("scheduler.instances:FAILURES_MAX")],
         "a change waits for a running migration": [
             protocol("programs.members:MIGRATION_WAIT_S_MAX")],
+        "a candidate is healthy before the switch": [daemon("worker.groups.overlap:PROVEN_S")],
+        "an old version runs on after the switch": [daemon("worker.groups.overlap:LINGER_S")],
         "an instance on trial waits for a host that its options allow": [
             protocol("scheduler.trials:MISPLACED_TIMEOUT_S")],
         "a program that is down waits for a second copy of its snapshot": [

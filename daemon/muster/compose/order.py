@@ -66,11 +66,14 @@ def in_start_order(services: list[Service], report: Report) -> list[Service]:
 
 def _with_side_members_last(ordered: list[Service], awaited: list[Service]) -> list[Service]:
     """The group would never start if a member that is waited for needed a later one. So a service
-    stays before such a member if that names it, or if it has mounts, as a database does."""
+    stays before such a member if that names it, or if it has mounts, as a database does. One
+    with the image of a start-first service is a worker instead, which would cause a pause there."""
     end = max((at + 1 for at, each in enumerate(ordered) if each.serves), default=0)
     head = ordered[:end]
     awaited_end = max((at for at, each in enumerate(head) if each in awaited), default=0)
-    needed = [x for at, x in enumerate(head) if x in awaited or (x.mounts and at < awaited_end)]
+    own = {each.table["image"] for each in ordered if each.options.get("start-first")}
+    stores = [x for x in head[:awaited_end] if x.mounts and x.table["image"] not in own]
+    needed = [each for each in head if each in awaited or each in stores]
     for service in needed:  # which grows meanwhile
         others = (each for each in head if each not in needed)
         needed += [each for each in others if each.name in service.needs or _names(service, each)]

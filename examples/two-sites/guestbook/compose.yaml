@@ -7,6 +7,7 @@ services:
     volumes: ["data:/data"]
     x-muster:
       route: guestbook.internal:8000
+      start-first: true
 volumes:
   data:
 x-muster:

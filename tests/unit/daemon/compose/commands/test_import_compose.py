@@ -176,6 +176,17 @@ def test_a_service_follows_the_server_unless_the_start_may_need_it(
     assert list(members(imported(text))) == ["cache", *order.split()]
 
 
+def test_a_worker_with_the_uploads_follows_the_nginx_of_a_start_first_service(imported):
+    text = """
+    volumes: {uploads: }
+    services:
+      web: {image: app, volumes: ["uploads:/u"], x-muster: {start-first: true}}
+      worker: {image: app, volumes: ["uploads:/u"]}
+      nginx: {image: nginx, ports: ["80:80"], depends_on: {web: {condition: service_healthy}}}
+    """
+    assert list(members(imported(text))) == ["web", "nginx", "worker"]
+
+
 @pytest.mark.parametrize(
     ("keys", "policy"),
     [
