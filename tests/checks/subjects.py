@@ -45,7 +45,7 @@ SUBJECTS: Final = {
     "programs": "cron deployments jobs programs scrambled_reasons",
     "runtime": "agents agents_page queue_* resources stuck_threads variable*",
     "scheduler": """deployments failover* fencing gpus_swarm groups image_digests jobs keeper*
-        maintenance member_updates names placement* ports programs* resolvers rollback_note
+        maintenance member_updates names overlap placement* ports programs* resolvers rollback_note
         rollouts* spread_* verdicts clones group_rollouts schedules volume_starts""",
     "shared": "banlist shared_*",
     "signals": "built_in_signals router_* signal_words",

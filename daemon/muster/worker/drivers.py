@@ -92,7 +92,10 @@ class Drivers(msgspec.Struct, eq=False, kw_only=True):
     containers: Containers
     attachments: Attachments
     groups: GroupSetup
-    holders: Holders
+
+    @property
+    def holders(self) -> Holders:
+        return Holders(self.runner, self.attachments, root=self.runtime / "holder")
 
     def of(self, task: Task) -> WorkloadDriver[workloads.Workload]:
         match workload := workloads.workload_of(task):

@@ -26,7 +26,6 @@ from muster.worker.containers.pushed_images import PushedImages
 from muster.worker.drivers import Drivers
 from muster.worker.exec.service import ExecService
 from muster.worker.groups.group_setup import GroupSetup
-from muster.worker.holders import Holders
 from muster.worker.host.addresses import Addresses
 from muster.worker.host.cgroups import Cgroups
 from muster.worker.host.config_files import ConfigFiles
@@ -104,10 +103,6 @@ class WorkerParts:
         )
         containers = Containers(commands, podman, lookups, networks)
         disk = DiskProbe(Path(section.state_dir), clock)
-        runner = Runner(
-            clock, commands, processes, podman, self.held_addresses, disk, reaches_leader
-        )
-        attachments = Attachments(podman, networks, self.firewall, self._podman_rules)
         self.drivers = Drivers(
             section=self.section,
             describe=report,
@@ -115,7 +110,9 @@ class WorkerParts:
             is_running=lambda name: any(each.run.name == name for each in instances.values()),
             offload=offload,
             runtime=runtime,
-            runner=runner,
+            runner=Runner(
+                clock, commands, processes, podman, self.held_addresses, disk, reaches_leader
+            ),
             checks=CheckCommands(clock, commands, processes),
             commands=commands,
             processes=processes,
@@ -142,15 +139,9 @@ class WorkerParts:
             agents=agents,
             agent_checks=AgentChecks(agents, clock),
             containers=containers,
-            attachments=attachments,
-            holders=Holders(runner, attachments, root=runtime / "holder"),
+            attachments=Attachments(podman, networks, self.firewall, self._podman_rules),
             groups=GroupSetup(
-                commands,
-                containers,
-                processes,
-                cgroups=cgroups,
-                runtime=runtime,
-                clock=clock,
+                commands, containers, processes, cgroups=cgroups, runtime=runtime, clock=clock
             ),
         )
         self.volumes = Volumes(

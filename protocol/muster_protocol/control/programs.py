@@ -34,7 +34,7 @@ from muster_protocol.limits import EXPIRY_TIMEOUT_S
 from muster_protocol.programs.agent_names import CalledName
 from muster_protocol.programs.conditions import Condition, judge, stops_calls
 from muster_protocol.programs.failover import FALLBACK_TEXTS, FailoverTime
-from muster_protocol.programs.notices import Notice
+from muster_protocol.programs.plans import Notice
 from muster_protocol.programs.reasons import Cause, Plain, Reason
 from muster_protocol.programs.records import (
     NAME,

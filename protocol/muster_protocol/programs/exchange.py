@@ -441,7 +441,7 @@ class GroupDigests(msgspec.Struct, frozen=True, array_like=True, omit_defaults=T
     migration_wait_s: Seconds = 0.0
     """With `start-first`: how long a migration of this version holds up the next one."""
     is_returned: bool = False
-    """As in `Program`."""
+    """Its migrations may be older than the data (`Program.is_returned`)."""
 
 
 class RunOrder(msgspec.Struct, frozen=True, array_like=True):

@@ -2,37 +2,17 @@
 
 from __future__ import annotations
 
-from typing import Literal
-
 from msgspec.structs import replace
 
 from muster_protocol.programs.host_ports import published_ports
 from muster_protocol.programs.member_jobs import jobs_of
 from muster_protocol.programs.members import changed_members
 from muster_protocol.programs.overlap import as_group, migrations_of, starting_first, stopping_first
-from muster_protocol.programs.records import Health, Program, Record, Task
+from muster_protocol.programs.plans import Course, Notice
+from muster_protocol.programs.records import Health, Program, Task
 from muster_protocol.programs.rollouts import would_overlap
 from muster_protocol.programs.rules.overlap import why_no_overlap
 from muster_protocol.programs.side_members import side_members
-
-Course = Literal["unaffected", "overlap", "rolling", "members", "restart", "snapshot"]
-
-
-class Notice(Record, frozen=True, kw_only=True):
-    """The effect of a release on a running service.
-
-    `course`: unaffected (no server is replaced), overlap (the new version starts first), rolling
-    (one instance at a time), members (the `stopping` ones stop first), restart, or snapshot (a
-    restart that waits for a snapshot). The last three mean a pause. `rolls_data_back`: a failure
-    returns the volume to that snapshot; None without a volume. `could_start_first`: with that
-    option on these members, such a release would need no pause. "" stands for a single container.
-    """
-
-    course: Course
-    has_pause: bool
-    stopping: tuple[str, ...] = ()
-    rolls_data_back: bool | None = None
-    could_start_first: tuple[str, ...] = ()
 
 
 def notice_of(

@@ -1,14 +1,36 @@
-"""A change that was planned against one declaration must not replace another.
+"""The plan of a change: what it predicts, and the declaration on which it is based.
 
-A command reads a program, and later changes it: after a build, an upload or the user's answer. Its
-request names what it has read, and the daemon compares that with the record which its transaction
-replaces. The record's revision would not do: the leader also writes it, to pin an image.
+A change that was planned against one declaration must not replace another. A command reads a
+program, and later changes it: after a build, an upload or the user's answer. Its request names what
+it has read, and the daemon compares that with the record which its transaction replaces. The
+record's revision would not do: the leader also writes it, to pin an image.
 """
 
 from __future__ import annotations
 
+from typing import Literal
+
 from muster_protocol.errors import Refused
-from muster_protocol.programs.records import PlanBasis, Program
+from muster_protocol.programs.records import PlanBasis, Program, Record
+
+Course = Literal["unaffected", "overlap", "rolling", "members", "restart", "snapshot"]
+
+
+class Notice(Record, frozen=True, kw_only=True):
+    """The effect of a release on a running service.
+
+    `course`: unaffected (no server is replaced), overlap (the new version starts first), rolling
+    (one instance at a time), members (the `stopping` ones stop first), restart, or snapshot (a
+    restart that waits for a snapshot). The last three mean a pause. `rolls_data_back`: a failure
+    returns the volume to that snapshot; None without a volume. `could_start_first`: with that
+    option on these members, such a release would need no pause. "" stands for a single container.
+    """
+
+    course: Course
+    has_pause: bool
+    stopping: tuple[str, ...] = ()
+    rolls_data_back: bool | None = None
+    could_start_first: tuple[str, ...] = ()
 
 
 def basis_of(program: Program | None) -> PlanBasis:

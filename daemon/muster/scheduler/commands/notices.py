@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from muster_protocol.programs.notices import Course, Notice
 from muster_protocol.programs.overlap import starting_first
+from muster_protocol.programs.plans import Course, Notice
 from muster_protocol.programs.records import Program
 
 SENTENCES: Final[dict[Course, str]] = {

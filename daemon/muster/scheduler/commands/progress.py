@@ -103,8 +103,6 @@ def activity_of(row: ProgramRow, instance: InstanceRow) -> Activity | None:
         return None
     if instance.state == "starting":
         return _starting(name, row.program, instance)
-    if (overlap := _overlap(name, row.program, instance)) is not None:
-        return overlap
     if instance.state == "waiting" and not instance.note:
         return Activity(name=name, text="waiting for a host")
     is_outdated = instance.state == "running" and instance.version != row.program.version
@@ -118,7 +116,7 @@ def activity_of(row: ProgramRow, instance: InstanceRow) -> Activity | None:
 
 
 def _noted(row: ProgramRow, instance: InstanceRow) -> Activity | None:
-    """The activity that the note of an instance reports."""
+    """The activity that the note of an instance reports, or else its members."""
     name = row.name
     if code_of(instance.reason) is Code.AWAITS_MIGRATION:  # the leader limits this wait
         return Activity(name=name, text=instance.note, timeout_s=math.inf)
@@ -138,7 +136,7 @@ def _noted(row: ProgramRow, instance: InstanceRow) -> Activity | None:
     size = instance.volume_bytes
     step = step_of(instance.reason, pulling=instance.pulling, size_bytes=size)
     if step is None:
-        return None
+        return _overlap(row, instance)
     if step.kind == "queue":  # the jobs before it may run for days
         return Activity(name=name, text=step.text, timeout_s=math.inf)
     if step.kind == "convert":  # a large volume takes hours
@@ -157,8 +155,11 @@ def _noted(row: ProgramRow, instance: InstanceRow) -> Activity | None:
     return Activity(name=name, text=text, timeout_s=timeout_s, done=done, total=total, topic=topic)
 
 
-def _overlap(name: str, program: Program, instance: InstanceRow) -> Activity | None:
+def _overlap(row: ProgramRow, instance: InstanceRow) -> Activity | None:
     """The step of a release with `start-first`."""
+    name, program = row.name, row.program
+    if program is None:
+        return None
     timeout_s = WORK_TIMEOUT_S + deadline_s(program) + program.task.stop_within_s
     for member in instance.members:
         own = member_in(member.name)

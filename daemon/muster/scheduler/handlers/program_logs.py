@@ -27,7 +27,7 @@ from muster_protocol.control.programs import ProgramLogItem, ProgramLogsParams
 from muster_protocol.errors import MusterError, Refused, UsageError
 from muster_protocol.programs.last_lines import LAST_LINES_RECORDS, lines_key
 from muster_protocol.programs.members import find_member
-from muster_protocol.programs.overlap import labels_of, member_in
+from muster_protocol.programs.overlap import labels_of, member_in, migrations_of, starting_first
 from muster_protocol.programs.records import DECODERS, PROGRAMS
 from muster_protocol.scheduler.stored import no_program
 from muster_protocol.types import NodeId
@@ -62,6 +62,8 @@ class ProgramLogs:
         self._prefix = f"{params.member}: " if params.member else ""
         self._prefixes = tuple(f"{x}: " for x in labels_of(params.member)) if params.member else ""
         """A member's log includes the lines of its candidate and its old version, with labels."""
+        self._searched = self._prefix
+        """Hosts send only the lines that contain this."""
         self._newest: dict[NodeId, float] = {}
         """The time of the newest line of each host."""
         self._failures: Counter[NodeId] = Counter()
@@ -154,7 +156,7 @@ class ProgramLogs:
         last = max(1, params.last)  # at least one, because we need to know the newest line
         while True:
             wanted = LogsWanted(
-                params.name, params.copy, last, params.since, containing=params.member
+                params.name, params.copy, last, params.since, containing=self._searched
             )
             sent = await self._read_host(node, wanted, take)
             drops_lines = params.quiet or params.member
@@ -175,6 +177,9 @@ class ProgramLogs:
         if entry is not None and self._params.member:
             task = DECODERS[PROGRAMS].decode(entry.value).task
             find_member(self._params.name, task, member_in(self._params.member))
+            servers = starting_first(task)
+            if servers and self._params.member in (*servers, *migrations_of(task)):
+                self._searched = self._params.member
         return entry is not None
 
     async def new(self, nursery: trio.Nursery) -> AsyncGenerator[ProgramLogItem]:
@@ -205,7 +210,7 @@ class ProgramLogs:
             since = max(self._params.since, self._newest.get(node, 0.0) + 1e-6)
             params = self._params
             wanted = LogsWanted(
-                params.name, params.copy, LINES_MAX, since, follow=True, containing=self._prefix
+                params.name, params.copy, LINES_MAX, since, follow=True, containing=self._searched
             )
             await self._read_host(node, wanted, send.send)
             del reading[node]

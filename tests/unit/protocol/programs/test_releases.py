@@ -33,7 +33,7 @@ ALLOWED = {
 }
 SET_BY_THE_DAEMON = {
     *("task", "version", "is_wanted", "declared_wall", "asked_wall", "alike_since", "number"),
-    *("in_place_since", "member_restarts", "secret_origins", "name_rank"),
+    *("in_place_since", "member_restarts", "secret_origins", "name_rank", "is_returned"),
     *("secrets_id", "is_paused", "not_as_root"),
 }
 OTHERS = {

@@ -87,7 +87,8 @@ def test_the_project_of_the_manual_is_built_once_and_then_unchanged(project):
     text = re.findall(r"(?s)```yaml\n(.*?)```", page)[0]
     project.apply(text, "--build", "--yes")
     stored = project.stored()
-    db, dump, migrate, web = stored.task.members
+    db, dump, migrate, web, worker = stored.task.members
+    assert (web.container.starts_first, worker.restarts_alone) == (True, True)
     assert len(project.builds()) == 1
     assert migrate.container.pushed == web.container.pushed != db.container.pushed
     assert (migrate.is_migration, dump.schedule.cron) == (True, "0 3 * * *")

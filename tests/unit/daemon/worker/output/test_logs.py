@@ -252,7 +252,7 @@ async def test_the_newest_lines_of_a_member_are_found_without_reading_all(
 ) -> None:
     written = {"db": [b"x" * LINE_BYTES_MAX], "app": [b"%d" % n for n in range(20_000)]}
     for name, texts in written.items():
-        copy_of(logs).of_member(name).write(b"\n".join(texts))
+        copy_of(logs).of_member(lambda name=name: name).write(b"\n".join(texts))
     await logs.flushed()
     tail = Tail(logs.directory, "web", last, f"{member}: ")
     found = [line.text.split()[1] for lines in iter(tail.more, None) for line in lines]
