@@ -243,7 +243,8 @@ class Trial:
         state = self.decision.state(instance)
         if state is None or state.candidates or not self.is_up(instance):
             return False
-        return state.version == self.program.version and not lacks_server(self.program, state)
+        is_current = state.version in (self.program.version, *self.rollout.continuing)
+        return is_current and not lacks_server(self.program, state)
 
     # --- success ------------------------------------------------------------------------------
 

@@ -153,6 +153,7 @@ class Overlap:
             while not condition():
                 self._woken = trio.Event()
                 await self._woken.wait()
+        await trio.lowlevel.checkpoint_if_cancelled()  # nothing may start once the group stops
 
     def _is_superseded(self) -> bool:
         return self.wanted.version != self._begun.version
