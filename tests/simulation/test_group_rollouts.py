@@ -8,9 +8,8 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from muster_protocol.programs import exchange
+from muster_protocol.programs import exchange, rollouts
 from muster_protocol.programs.exchange import Described, HealthChecked, MemberPhase, MemberState
-from muster_protocol.scheduler import migrations
 from muster_simulator.machines.volumes import VolumeHosts
 from testkit import deployments
 
@@ -206,7 +205,7 @@ def test_an_automatic_rollback_waits_for_a_late_migration(monkeypatch, tmp_path)
 
 @pytest.mark.slow
 def test_a_hung_migration_holds_up_no_stop_and_no_release_for_ever(monkeypatch, tmp_path):
-    monkeypatch.setattr(migrations, "MIGRATION_WAIT_S_MAX", 60.0)
+    monkeypatch.setattr(rollouts, "MIGRATION_WAIT_S_MAX", 60.0)
     stack = migrating(monkeypatch, tmp_path, takes_s=10**6)
     assert stack.muster("stop", "web").code == 0
     stack.begin(lambda: stack.muster("start", "web"))

@@ -246,10 +246,11 @@ def test_the_plan_suggests_start_first_which_costs_one_pause(make_site):
 
 STEPS = ("", "start migrate 2", "start app 2", "end worker 1", "start worker 2", "end app 1")
 BAD = ({}, {}, {"app": "crashes 2"}, {"migrate": "crashes 2"}, {"migrate": "hangs 0"})
+BLAMED_THE_NEXT_RELEASE = 47, 133, 210
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", [*range(40), *BLAMED_THE_NEXT_RELEASE])
 def test_exactly_one_version_serves_whatever_dies_during_a_release(make_site, seed):
     rng = random.Random(seed)
     site = make_site(VOLUME + rng.choice(("", ROLLBACK)), seed)

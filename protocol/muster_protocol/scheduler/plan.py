@@ -164,7 +164,8 @@ class Plan:
         name, slot = instance
         allocation = entry.record
         kind = self._kinds.get(name)
-        if state is not None and state.version > allocation.version:  # it got a new health check
+        # It may have got a new health check. A group may have failed before its update began.
+        if state is not None and (state.members or state.version > allocation.version):
             allocation = replace(allocation, version=state.version)
         if kind is None:  # a user has removed it, but a shard could save new agents until now
             decision.write(

@@ -151,6 +151,8 @@ class Group:
 
     def update(self, run: RunInstance) -> None:
         """Replace the members that differ from this order, and follow its runs."""
+        if self._must_stop.is_set():
+            return  # the new version is not to blame for this end
         if self.shared.holders:
             self._run = replace(self._run, runs=run.runs)
             self._overlap.wanted = run
