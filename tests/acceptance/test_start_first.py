@@ -5,6 +5,7 @@ volume. `test_releases` has a real application, and faults during a release.
 """
 
 import contextlib
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -23,6 +24,21 @@ printf 'Content-Type: text/plain\\r\\n\\r\\n%s %s %s' "$VERSION" "$MUSTER_EPOCH"
 MAC_IS_SET = "3"
 """Otherwise, the start of a container may change the address of the bridge."""
 SERVE = "trap 'sleep $DRAIN; exit' TERM; httpd -f -p 8000 -h /www & echo serves $VERSION; wait"
+FIRST = "--start-first --health http://127.0.0.1:8000/"
+
+DOWNLOAD_BYTES = 1_000_000
+"""More than the client's buffer takes, and less than that of the server."""
+GRACEFUL = (
+    "trap 'kill $!; while pidof httpd; do sleep 1; done; exit' TERM; echo up >/tmp/index.html; "
+    f"head -c {DOWNLOAD_BYTES} /dev/zero >/tmp/big; httpd -f -p 8000 -h /tmp & wait"
+)
+DOWNLOAD = """
+import os, time, urllib.request
+response = urllib.request.urlopen("http://127.0.0.1:8124/big", timeout=20)
+while not os.path.exists("/root/go"):  # it is slower than the whole release
+    time.sleep(0.1)
+print(len(response.read()))
+"""
 
 
 @pytest.fixture(scope="module")
@@ -62,20 +78,20 @@ def run_single(host, version, *options, script=SERVE, code=0):
 
 
 def leftovers(host):
-    return host.run("podman ps --all --quiet; podman network ls --quiet | grep -v '^podman$'; true")
+    networks = "podman network ls --quiet | grep -v '^podman$'; ls /sys/class/net | grep ^veth"
+    return host.run(f"podman ps --all --quiet; {networks}; true")
 
 
 def test_a_single_container_keeps_its_data_and_its_hostname_and_then_overlaps(host):
-    first = "--start-first --health http://127.0.0.1:8000/"
     run_single(host, 1)
     with serving(host, "web.test", "1") as before:
         pass
-    run_single(host, 2, first)
+    run_single(host, 2, FIRST)
     with serving(host, "web.test", "2", "3", "4") as after:
-        run_single(host, 3, first)
-        output = run_single(host, 9, first, script="echo no such module; exit 3", code=1)
+        run_single(host, 3, FIRST)
+        output = run_single(host, 9, FIRST, script="echo no such module; exit 3", code=1)
         host.write("/root/password", "new")
-        run_single(host, 4, first, "--secret password=/root/password")
+        run_single(host, 4, FIRST, "--secret password=/root/password")
     assert "web@candidate: no such module" in output
     assert "serves 3" not in output
     assert before[0].answer[2] == after[0].answer[2] == "web"
@@ -83,6 +99,20 @@ def test_a_single_container_keeps_its_data_and_its_hostname_and_then_overlaps(ho
     tokens = host.run("muster exec web -- cat /srv/web/tokens").split()
     assert {str(each.token) for each in (*before, *after)} <= set(tokens)
     assert "web@candidate: no such module" in host.run("muster logs web --failed")
+    host.run("muster rm web")
+    until(lambda: not leftovers(host), "a container or a network is left")
+
+
+def test_a_slow_download_gets_the_bytes_that_the_old_version_has_left_in_its_socket(host):
+    options = FIRST, "--stop-after 3m --tmpfs /tmp --port local=127.0.0.1:8124:8000"
+    run_single(host, 1, *options, script=GRACEFUL)
+    host.write("/root/download.py", DOWNLOAD)
+    with ThreadPoolExecutor() as pool:
+        received = pool.submit(host.run, "python3 /root/download.py")
+        run_single(host, 2, *options, script=GRACEFUL)
+        until(lambda: "web@old: it has ended" in host.run("muster logs web"), "it does not end")
+        host.write("/root/go", "")
+        assert int(received.result()) == DOWNLOAD_BYTES
     host.run("muster rm web")
     until(lambda: not leftovers(host), "a container or a network is left")
 
@@ -129,6 +159,9 @@ def test_checks_and_commands_reach_the_version_that_they_name(host):
         assert members(host) == {"app": "running", "app@old": "stopping"}
         for target, version in (("app", "2"), ("app@old", "1")):
             assert host.run(f"muster exec shop/{target} -- env").count(f"VERSION={version}") == 1
+        listed = host.run("cat /run/containers/networks/aardvark-dns/muster-shop-*").splitlines()
+        assert len(listed) == len(["the gateway", "the holder"])
+        assert "Address: 10." in host.run("muster exec shop/app -- nslookup -type=a app.")
         assert host.run("curl -s 127.0.0.1:8123/cgi-bin/page").split()[0] == "2"
         assert "app@candidate: serves 2" in host.run("muster logs shop/app")
         until(lambda: members(host) == {"app": "running"}, "the old version does not end")

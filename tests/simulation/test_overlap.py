@@ -181,7 +181,56 @@ def test_after_a_rollback_the_old_migration_cannot_block_a_failover(make_site, m
     assert site.muster("restart", "web/migrate").code == 1
 
 
-def test_an_old_member_that_crashes_restarts_with_its_own_version(make_site):
+@pytest.mark.parametrize("first_worker", ["good 0", "crashes 1"])
+def test_a_bad_release_returns_to_the_version_that_serves_even_without_a_verdict(
+    make_site, first_worker
+):
+    site = make_site(VOLUME)
+    site.begin(2, "start worker 2", worker=first_worker)
+    site.run(2.0 if first_worker == "good 0" else 100.0)
+    assert site.apply(3, app="crashes 1").code == 1
+    site.run(60.0)
+    assert site.observe()[0] == ["1", "2"]
+
+
+def test_a_hung_migration_ends_although_no_version_has_passed_with_these_data(make_site):
+    site = make_site(VOLUME)
+    site.settings["db"] = "0 good 1"
+    assert site.apply(2, worker="crashes 1").code == 1
+    site.observe()
+    assert site.apply(3, migrate="good 60").code == 1
+    site.run(100.0)
+    answers, ledger = site.observe()
+    assert (answers, "cut migrate 3" in ledger) == (["2"], True)
+    assert site.ask("programs.history", name="web").previous == 1
+
+
+def test_a_rollback_does_not_wait_for_the_open_requests_of_the_good_version(make_site):
+    site = make_site(VOLUME)
+    site.hosts.drain_s = 55.0
+    assert site.apply(2).code == site.muster("rollback", "web", "--yes").code == 0
+    assert site.hosts.containers()[:3] == ["app 1", "app 1", "app 2"]
+    assert site.apply(3).code == 0
+    site.hosts.drain_s = 0.0
+    site.run(60.0)
+    site.assert_only(3)
+    assert site.observe()[0] == ["1", "2", "1", "3"]
+
+
+def test_a_migration_with_a_new_secret_runs_after_a_rollback(make_site, monkeypatch, tmp_path):
+    (tmp_path / "url").write_text("a database")
+    with_secret = FILE.replace("migration = true", 'migration = true\nsecret = "url=url"')
+    monkeypatch.setitem(globals(), "FILE", with_secret)
+    site = make_site(VOLUME)
+    assert site.apply(2, app="crashes 1").code == 1
+    (tmp_path / "url").write_text("an empty database")
+    assert site.apply(1).code == 0
+    assert "start migrate 1" in site.observe()[1]
+
+
+@pytest.mark.parametrize("restart", ["alone", "group"])
+def test_an_old_member_that_crashes_restarts_with_its_own_version(make_site, monkeypatch, restart):
+    monkeypatch.setitem(globals(), "FILE", FILE.replace('"alone"', f'"{restart}"', 1))
     site = make_site()
     site.begin(2, "start migrate 2", migrate="good 15")
     (instance,) = site.hosts.instances.values()

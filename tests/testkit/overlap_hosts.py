@@ -11,12 +11,11 @@ import functools
 import math
 import queue
 import threading
-from ipaddress import IPv4Address
 
 import trio
 import trio.testing
 
-from muster.worker.containers.networks import Lane
+from muster.worker.containers.lanes import SUFFIXES, Lane
 from muster.worker.groups.group import Group
 from muster.worker.groups.member import Shared
 from muster.worker.instances import ExitStatus
@@ -31,7 +30,7 @@ from testkit import deployments
 
 STEP_S = 0.1
 RELAPSE_S = 6.0
-LANES = tuple(Lane(f"--{name}", IPv4Address(n), ()) for n, name in enumerate("ab"))
+LANES = tuple(Lane(each, None, None, "") for each in SUFFIXES)
 
 
 class Lockstep:

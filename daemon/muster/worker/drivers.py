@@ -21,6 +21,7 @@ from muster.base.hosts import is_own_host
 from muster.base.world import Clock, Offload
 from muster.worker.artifacts.fetches import Fetches
 from muster.worker.check_commands import CheckCommands
+from muster.worker.containers import lanes
 from muster.worker.containers.attachments import Attachments
 from muster.worker.containers.containers import Containers
 from muster.worker.containers.image_checks import check_of_oci_image
@@ -58,7 +59,6 @@ from muster_protocol.programs.exchange import (
     Described,
     HealthChecked,
     Killed,
-    RunInstance,
 )
 from muster_protocol.programs.reasons import Plain, Reason
 from muster_protocol.programs.records import Container, Health, Task
@@ -307,9 +307,13 @@ class ContainerDriver(WorkloadDriver[Container]):
         volume = instance.shared.volume if isinstance(instance, Member) else ()
         network = instance.network if isinstance(instance, Member) else ()
         readable = instance.own_secrets if isinstance(instance, Member) else ()
+        lane = instance.lane if isinstance(instance, Member) else None
+        containers = self.host.containers
         with instance.preparing:
-            task = await self._with_image(run, log)
-            mounts = await self.host.containers.prepare(task, name, section, group_volume=volume)
+            task = await self._with_image(instance, log)
+            mounts = await containers.prepare(task, name, section, group_volume=volume)
+            if isinstance(instance, Member) and instance.shared.holders:
+                instance.image_id = containers.image_id(task)
             if task.health is not None and task.health.from_image:
                 await self._use_image_check(instance, task, log)
         if instance.preparing.cancelled_caught:
@@ -319,23 +323,28 @@ class ContainerDriver(WorkloadDriver[Container]):
         if mounts.volumes is not None:
             assert task.container is not None
             task = replace(task, container=replace(task.container, volumes=mounts.volumes))
-        if self.workload.starts_first:
-            assert task.container is not None
-            task = replace(task, container=replace(task.container, publish=(), routed=()))
-        run = replace(run, task=task)
-        with (
-            self.host.files.of_container(task.files) as files,
-            self.host.containers.of_instance(
-                run, name, *mounts.options, *network, *files, readable=readable
-            ) as command,
-        ):
-            async with self.host.attachments.of(instance, name, in_group=bool(network), task=task):
-                return await self.host.runner.run_command(instance, command, log)
+        async with contextlib.AsyncExitStack() as stack:
+            if lane is not None:  # its holder has the ports, and the rules of the firewall
+                assert task.container is not None
+                task = replace(task, container=replace(task.container, publish=(), routed=()))
+                network = await stack.enter_async_context(lanes.connected(lane))
+            files = stack.enter_context(self.host.files.of_container(task.files))
+            options = *mounts.options, *network, *files
+            command = stack.enter_context(
+                containers.of_instance(replace(run, task=task), name, *options, readable=readable)
+            )
+            if lane is None:
+                rules = self.host.attachments.of(instance, name, in_group=bool(network))
+                await stack.enter_async_context(rules)
+            return await self.host.runner.run_command(instance, command, log)
 
-    async def _with_image(self, run: RunInstance, log: InstanceLog) -> Task:
+    async def _with_image(self, instance: OrderedInstance, log: InstanceLog) -> Task:
         """The task with the image that this host runs for it. Errors: CannotStart."""
+        run = instance.run
         if self.workload.pushed is not None:
             return run.task
+        if isinstance(instance, Member) and instance.image_id and not self.workload.digest:
+            return replace(run.task, container=replace(self.workload, digest=instance.image_id))
         containers = self.host.containers
         local = containers.lookups.local
         tag = self.workload.image

@@ -39,6 +39,7 @@ async def watch(
     has_disk_hung: Callable[[], Awaitable[bool]],
     could_restart: Callable[[], Awaitable[bool]],
     via: Address | None = None,
+    is_candidate: Callable[[], bool] = bool,
 ) -> None:
     """Check a program that has just started. `report_health` gets each new result, "" if it works,
     and whether the program may keep running. If it may not, this ends.
@@ -51,6 +52,7 @@ async def watch(
     network into a long one of the program.
 
     `via`: connect to this address. The request and the messages still name the check's target.
+    `is_candidate`: whether the switch of the traffic still depends on it, and needs fresh results.
     """
     began = clock.now()
     failures = 0
@@ -70,7 +72,8 @@ async def watch(
             if failures >= health.failures and await could_restart():
                 report_health(f"its health check failed {failures} times: {reason}", False)
                 return
-        interval_s = health.every_s if has_worked else min(STARTUP_INTERVAL_S, health.every_s)
+        is_settled = has_worked and not is_candidate()
+        interval_s = health.every_s if is_settled else min(STARTUP_INTERVAL_S, health.every_s)
         await clock.sleep(max(INTERVAL_S_MIN, interval_s))
 
 

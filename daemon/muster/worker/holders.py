@@ -2,7 +2,7 @@
 namespace. It has the member's address, its names and its ports for as long as the group runs.
 
     ingress, nginx ──▶ holder ──DNAT──▶ lane a: the current version
-                               ╰╌╌╌╌╌╌▶ lane b: the candidate
+                               ╰╌╌╌╌╌╌▶ lane b: the candidate (`lanes`)
 
 A switch is one transaction of nftables in that namespace. The kernel applies the rule only to a
 connection's first packet, so open connections stay with the old version. The holder also
@@ -27,7 +27,8 @@ from msgspec.structs import replace
 
 from muster.worker.containers.attachments import Attachments
 from muster.worker.containers.containers import RUN
-from muster.worker.containers.networks import HELPERS, Lane
+from muster.worker.containers.lanes import Lane
+from muster.worker.containers.networks import HELPERS
 from muster.worker.containers.options import container_name
 from muster.worker.containers.podman import last_line
 from muster.worker.containers.routed_ports import routed_ports
@@ -46,8 +47,6 @@ PACKAGES: Final = {"catatonit": "catatonit", "nft": "nftables", "nsenter": "util
 
 OPTIONS: Final = (
     "--sysctl=net.ipv4.ip_forward=1",
-    "--sysctl=net.ipv4.conf.all.send_redirects=0",
-    "--sysctl=net.ipv4.conf.default.send_redirects=0",
     "--cap-drop=all",
     "--security-opt=label=disable",  # SELinux would not let it run a program of the host
 )
@@ -62,14 +61,18 @@ table ip muster {{
     chain postrouting {{
         type nat hook postrouting priority 100; ct status dnat masquerade;
     }}
+    chain input {{
+        type filter hook input priority 0; ct state invalid drop;
+    }}
 }}
 """
+"""NAT skips an invalid segment, which the holder itself would then answer with a reset."""
 
 
 class Holder(msgspec.Struct, eq=False):
     """A running holder. `enter`: the command that runs nft in its namespace."""
 
-    lanes: tuple[Lane, Lane]
+    lanes: tuple[Lane, ...]
     runner: Runner
     enter: ProcessSpec
 
@@ -179,7 +182,7 @@ class Holders:
         return replace(command, name=holder.run.name, payload=PAYLOAD)
 
     async def _ready(
-        self, group: OrderedInstance, instance: OrderedInstance, lanes: tuple[Lane, Lane]
+        self, group: OrderedInstance, instance: OrderedInstance, lanes: tuple[Lane, ...]
     ) -> Holder:
         """Wait for a holder's namespace, and let it forward. Errors: CannotStart."""
         clock = self._runner.clock

@@ -29,6 +29,7 @@ from muster.worker.output.logs import InstanceLog
 from muster.worker.python.agent_process import AgentInstance
 from muster_protocol.programs.exchange import HealthChecked
 from muster_protocol.programs.health_targets import own_target
+from muster_protocol.programs.overlap import Role
 from muster_protocol.programs.reasons import Plain
 from muster_protocol.types import Address
 
@@ -104,7 +105,7 @@ class Runner(msgspec.Struct, eq=False):
         instance.started(running)
 
         def report_health(reason: str, may_go_on: bool) -> None:
-            if not may_go_on:
+            if not (may_go_on or instance.stopping.is_set()):
                 log.note(reason)
             instance.report(HealthChecked(run.epoch, Plain(reason), may_go_on))
 
@@ -141,6 +142,7 @@ class Runner(msgspec.Struct, eq=False):
                             has_disk_hung=self.disk.has_hung,
                             could_restart=could_restart,
                             via=self._checked_at(instance),
+                            is_candidate=partial(_is_candidate, instance),
                         )
                     await trio.sleep_forever()
 
@@ -184,6 +186,10 @@ class Runner(msgspec.Struct, eq=False):
 
 def with_variables(command: ProcessSpec, instance: OrderedInstance) -> ProcessSpec:
     return replace(command, environment={**command.environment, **instance.variables})
+
+
+def _is_candidate(instance: OrderedInstance) -> bool:
+    return isinstance(instance, Member) and instance.role is Role.CANDIDATE
 
 
 def container_of(instance: OrderedInstance) -> str:

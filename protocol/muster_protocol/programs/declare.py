@@ -16,8 +16,9 @@ from muster_protocol.errors import UsageError
 from muster_protocol.programs import ingress
 from muster_protocol.programs.host_ports import floating_ips
 from muster_protocol.programs.member_jobs import last_started
+from muster_protocol.programs.members import has_same_migrations
 from muster_protocol.programs.options import ROWS
-from muster_protocol.programs.overlap import as_group, migrations_of
+from muster_protocol.programs.overlap import as_group
 from muster_protocol.programs.postgres.declaration import check_database
 from muster_protocol.programs.records import START_GRACE_S, DataRules, Program, Task, record_bytes
 from muster_protocol.programs.removal import removal_warning
@@ -243,7 +244,7 @@ def changed(
         alike_since=alike_since if is_alike else 0,
         in_place_since=in_place_since if by_member else 0,
         member_restarts=before.member_restarts,
-        is_returned=before.is_returned and migrations_of(wanted.task) == migrations_of(before.task),
+        is_returned=before.is_returned and has_same_migrations(before, wanted),
         is_paused=before.is_paused and wanted.has_schedule,
         declared_wall=before.declared_wall if goes_on else wall,
         asked_wall=before.asked_wall if wanted.everywhere == before.everywhere else 0.0,

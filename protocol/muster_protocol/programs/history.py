@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from muster_protocol.base.wire.framing import Decoder
 from muster_protocol.errors import UsageError
+from muster_protocol.programs.overlap import starting_first
 from muster_protocol.programs.records import HISTORY, Program, Record, Wall
 from muster_protocol.programs.rollouts import Rollout
 from muster_protocol.programs.rules.storage import with_storage_of
@@ -96,8 +97,11 @@ def previous(history: History, program: Program, rollout: Rollout | None) -> int
     """The declaration to which a rollback returns: the last good one that was in force before the
     present one. This skips those that an earlier rollback has left. 0 if there is none."""
     good = rollout.good if rollout is not None else None
+    # With `start-first`, the good version may have served without passing (`Rollout.serving`).
     if good is not None and good.number < program.number and good.number in history:
-        return good.number
+        has_passed = not starting_first(good.task) or is_good(history[good.number], rollout)
+        if has_passed:
+            return good.number
     number = program.number
     while True:
         replaced = history[number].replaces or number - 1

@@ -108,6 +108,19 @@ def differing(old: Mapping[str, bytes], new: Mapping[str, bytes]) -> tuple[str, 
     return tuple(name for name in {**old, **new} if old.get(name) != new.get(name))
 
 
+def has_same_migrations(before: Program, after: Program) -> bool:
+    """Whether both declarations have the same migrations, with the same secrets."""
+    both = (replace(each, member_restarts={}) for each in (before, after))
+    old, new = ([digests_of(x).members[name] for name in migrations_of(x.task)] for x in both)
+    return old == new
+
+
+def returning(program: Program, earlier: Program) -> Program:
+    """The `earlier` declaration, as a rollback from `program` stores it."""
+    is_behind = program.is_returned or not has_same_migrations(program, earlier)
+    return replace(earlier, is_returned=bool(starting_first(earlier.task)) and is_behind)
+
+
 def secret_origins(before: Program, after: Program, unchanged: Collection[str]) -> dict[str, str]:
     """`Program.secret_origins` for a declaration. `unchanged`: the files with the same contents."""
     origins = {file: before.secret_origin(file) for file in after.task.secrets if file in unchanged}
@@ -132,7 +145,8 @@ def restarted(name: str, program: Program, *, member: str) -> Program:
         raise UsageError(f"{member} starts only with its whole group: muster restart {name}")
     if not program.is_wanted:
         raise Refused("conflict", f"{name} is stopped: muster start {name}")
-    return with_restarts(program, [member])
+    is_returned = program.is_returned and not task.is_migration  # the user wants it to run
+    return replace(with_restarts(program, [member]), is_returned=is_returned)
 
 
 def with_restarts(program: Program, members: Collection[str]) -> Program:
@@ -143,7 +157,6 @@ def with_restarts(program: Program, members: Collection[str]) -> Program:
         version=version,
         in_place_since=program.in_place_since or program.version,
         member_restarts=program.member_restarts | dict.fromkeys(members, version),
-        is_returned=program.is_returned and migrations_of(program.task).keys().isdisjoint(members),
     )
 
 

@@ -77,12 +77,6 @@ def overlaps(group: Task, changed: Iterable[str] | None, side: Collection[str]) 
     return not stopping_first(group, changed, side)
 
 
-def returning(program: Program) -> Program:
-    """The record with which a rollback declares an earlier version."""
-    task = program.task
-    return replace(program, is_returned=bool(starting_first(task) and migrations_of(task)))
-
-
 def as_group(name: str, program: Program) -> Program:
     """A single container with `start-first` becomes the only member of a group. It keeps its
     hostname, and finds its volume at the same paths."""

@@ -28,8 +28,8 @@ from msgspec.structs import replace
 
 from muster_protocol.base.wire.framing import Decoder
 from muster_protocol.programs.host_ports import binds_its_address
-from muster_protocol.programs.members import MIGRATION_WAIT_S_MAX, changed_members
-from muster_protocol.programs.overlap import overlaps, returning, starting_first
+from muster_protocol.programs.members import MIGRATION_WAIT_S_MAX, changed_members, returning
+from muster_protocol.programs.overlap import overlaps, starting_first
 from muster_protocol.programs.reasons import Cause, Reason
 from muster_protocol.programs.records import (
     IMPORT_TIMEOUT_S,
@@ -99,7 +99,7 @@ class Rollout(Record, frozen=True, kw_only=True):
     is_new: bool = False
     """It replaces other code: it is neither the first version, nor the good one again."""
     good: Program | None = None
-    """The last declaration of which all instances were healthy."""
+    """The last declaration of which all instances were healthy, or an earlier `serving`."""
     good_versions: tuple[UInt, ...] = ()
     """The versions under which instances run its code, or last ran it."""
     is_return: bool = False
@@ -115,7 +115,10 @@ class Rollout(Record, frozen=True, kw_only=True):
     overlapping: tuple[UInt, ...] = ()
     """The versions that share their data with the good one: this one, or those of instances."""
     has_switched: bool = False
-    """This version overlaps, and an instance has served with it."""
+    """With `start-first`: an instance has served with this version."""
+    serving: Program | None = None
+    """With `start-first`: this declaration, once all instances serve with it, until it has passed.
+    The next one overlaps with it, and so has to return to it, even if a side member was ill."""
 
     @property
     def overlaps(self) -> bool:
@@ -221,6 +224,8 @@ def current(
 def _of_new_version(
     before: Rollout, program: Program, allocations: Collection[Allocation], cluster: str
 ) -> Rollout:
+    if before.serving and not (before.good and has_same_code(before.good, program)):
+        before = replace(before, good=before.serving, good_versions=(before.version,))
     good = before.good
     if not all(has_good_data(before, allocation, cluster) for allocation in allocations):
         good = None
@@ -251,8 +256,7 @@ def would_overlap(before: Program, after: Program) -> bool:
     """Whether `after` can start beside an instance of the declaration `before`."""
     if not starting_first(after.task):
         return False
-    changed = changed_members(replace(before, member_restarts=after.member_restarts), after)
-    return overlaps(after.task, changed, side_members(after))
+    return overlaps(after.task, changed_members(before, after), side_members(after))
 
 
 def migration_wait_s(program: Program) -> float:
@@ -274,7 +278,7 @@ def returned(program: Program, good: Program, *, wall: float) -> Program:
     """The record with which a program returns to its good version. An operator's choice of a
     replica belongs to the volume, and not to a version."""
     good = with_lists_of(program, with_storage_of(program, good))
-    good = returning(replace(good, name_rank=program.name_rank))
+    good = replace(good, name_rank=program.name_rank)
     rules = good.data
     if rules is not None and program.data is not None:
         rules = replace(rules, use=program.data.use, use_wall=program.data.use_wall)
@@ -282,6 +286,7 @@ def returned(program: Program, good: Program, *, wall: float) -> Program:
     good = replace(
         good, in_place_since=program.in_place_since, member_restarts=program.member_restarts
     )
+    good = returning(program, good)
     return replace(
         good, version=version, is_wanted=True, alike_since=0, declared_wall=wall, data=rules
     )

@@ -24,6 +24,7 @@ from muster_protocol.errors import LocalError
 from muster_protocol.limits import TRANSACTION_MAX
 from muster_protocol.programs import declare
 from muster_protocol.programs.members import with_restarts
+from muster_protocol.programs.overlap import starting_first
 from muster_protocol.programs.postgres import urls
 from muster_protocol.programs.postgres.declaration import is_database
 from muster_protocol.programs.postgres.generations import DATABASES, Database
@@ -164,6 +165,8 @@ class UrlUpdates:
         program = self._stored.programs[name].record
         if program.secrets_id == secrets_id and program.is_wanted and not program.task.once:
             members = [path.rpartition("/")[0] for path in paths]
+            if starting_first(program.task) and not all(members):  # each has the group's secrets
+                members = list(program.task.member_names)
             whole = declare.restarted(program, wall=wall)
             after = with_restarts(program, members) if all(members) else whole
             yield Put(PROGRAMS + name, record_bytes(after))

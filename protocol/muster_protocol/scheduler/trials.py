@@ -29,7 +29,7 @@ from muster_protocol.base import features
 from muster_protocol.programs import rollouts
 from muster_protocol.programs.conditions import condition_of, serves
 from muster_protocol.programs.exchange import InstanceState, MemberPhase, MemberState, Phase
-from muster_protocol.programs.overlap import Role
+from muster_protocol.programs.overlap import Role, starting_first
 from muster_protocol.programs.reasons import (
     FAILED_LOADS,
     LOADS,
@@ -236,12 +236,17 @@ class Trial:
         self.rollout = rollout
         self.program = decision.stored.programs[name].record
         self.instances = [(name, slot) for slot in decision.slots(name, self.program)]
-        if rollout.awaits_switch and any(map(self._has_switched, self.instances)):
-            self.rollout = replace(rollout, has_switched=True)
+        if rollout.is_open and starting_first(self.program.task):
+            switched = list(map(self._has_switched, self.instances))
+            if any(switched):
+                serving = self.program if all(switched) else rollout.serving
+                self.rollout = replace(rollout, has_switched=True, serving=serving)
 
     def _has_switched(self, instance: InstanceKey) -> bool:
         state = self.decision.state(instance)
         if state is None or state.candidates or not self.is_up(instance):
+            return False
+        if self.decision.stored.is_gated(instance):
             return False
         is_current = state.version in (self.program.version, *self.rollout.continuing)
         return is_current and not lacks_server(self.program, state)
@@ -278,6 +283,7 @@ class Trial:
             good=self.program,
             good_versions=tuple(sorted(versions)),
             passed=version,
+            serving=None,
             failure=None if self.rollout.state == "failed" else failure,
         )
         return rollouts.with_verdict(rollout, Verdict(state="healthy"))

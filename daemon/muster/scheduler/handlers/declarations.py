@@ -60,7 +60,6 @@ from muster_protocol.programs.host_ports import published_ports
 from muster_protocol.programs.hostnames import with_hostnames
 from muster_protocol.programs.images import containers
 from muster_protocol.programs.notices import notice_of
-from muster_protocol.programs.overlap import returning
 from muster_protocol.programs.plans import check_basis
 from muster_protocol.programs.records import (
     CLUSTER,
@@ -489,7 +488,7 @@ class DeclarationHandlers(LeaderHandlers):
             has_new_files = target.secrets_id != program.secrets_id
             is_job = target.task.once and not target.has_schedule
             after = self._changed(versions, program, target, has_new_files, restart=is_job)
-            after = returning(after) if target.number < program.number else after
+            after = members.returning(program, after) if target.number < program.number else after
             self._audit.command(caller, "rollback", {"program": name, "to": target.number})
             if program.task.agent != after.task.agent:
                 await agents.retain(records, name, program, is_withdrawn=True)

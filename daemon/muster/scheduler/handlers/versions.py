@@ -141,6 +141,8 @@ class Versions:
     def has_good_version(self) -> bool:
         """Whether a version that comes now could return to one that was healthy."""
         rollout = self.rollout
+        if rollout is not None and rollout.serving is not None:
+            return True
         if rollout is None or rollout.good is None:
             return False
         return all(
@@ -150,7 +152,7 @@ class Versions:
 
     def needs_snapshot(self, after: Program) -> bool:
         """Whether this declaration would start gated, so that a rollback can restore its volume."""
-        good = self.rollout.good if self.rollout is not None else None
+        good = self.rollout and (self.rollout.serving or self.rollout.good)
         if good is None or not (after.data and after.on_failure == "rollback"):
             return False
         return self.has_good_version and not rollouts.would_overlap(good, after)

@@ -68,12 +68,12 @@ class Attachments:
 
     @contextlib.asynccontextmanager
     async def of(
-        self, instance: OrderedInstance, name: str, *, in_group: bool, task: Task | None = None
+        self, instance: OrderedInstance, name: str, *, in_group: bool
     ) -> AsyncIterator[None]:
         """Keep the rules for the container `name` during this block. `in_group`: it joins the
-        network of its group. `task`: as Podman runs it, if that differs. Errors: CannotStart."""
+        network of its group. Errors: CannotStart."""
         run = instance.run
-        container = (task or run.task).container
+        container = run.task.container
         assert container is not None
         bridges = [self._networks.bridge_of(run)] if in_group else await self._bridges_of(container)
         routed = [outside for _, outside in container.routed]

@@ -195,6 +195,11 @@ class Containers:
                 self.podman.nursery.start_soon(self.podman.ask, "image", "unmount", image.id)
         return not self._has_path[image.id, path]
 
+    def image_id(self, task: Task) -> str:
+        """The id of the image that `prepare` has found."""
+        assert task.container is not None
+        return self._images[image_of(task.container)].id
+
     def health_of(self, task: Task) -> Health | None:
         """The check for `health = "image"`, after `prepare`. Errors: CannotStart."""
         assert task.container is not None

@@ -27,6 +27,7 @@ import trio
 from msgspec.structs import replace
 
 from muster.worker.containers.hosts_file import own_hosts_file
+from muster.worker.containers.lanes import SUFFIXES, Lane, mac_of
 from muster.worker.containers.options import container_name, hostname_of
 from muster.worker.containers.podman import Podman, last_line
 from muster.worker.firewall_rules import Bridge
@@ -57,23 +58,12 @@ HOSTS: Final = "/etc/hosts"
 LOW_PORTS: Final = "--sysctl=net.ipv4.ip_unprivileged_port_start=0"
 """Any user may bind port 80, as under Docker."""
 
-LANE_SUFFIXES: Final = ("--a", "--b")
-
-
-class Lane(NamedTuple):
-    """One of the two places in which the versions of a start-first member run in turn. `suffix`
-    ends the name of the container, and `options` are for `podman run`."""
-
-    suffix: str
-    address: ipaddress.IPv4Address
-    options: tuple[str, ...]
-
 
 class GroupNetwork(NamedTuple):
     """`options`: of `podman run`, by member. Those of a start-first member are for its holder."""
 
     options: dict[str, tuple[str, ...]]
-    lanes: dict[str, tuple[Lane, Lane]]
+    lanes: dict[str, tuple[Lane, ...]]
 
 
 class Networks:
@@ -122,7 +112,7 @@ class Networks:
             hosts_file = self._write_hosts_file(_addresses(group, subnet), name, subnet)
             options = member_options(group, name, subnet, hosts_file)
             by_member = dict(zip(group.member_names, options, strict=True))
-            lanes = self._lanes(group, name, subnet)
+            lanes = self._lanes(group, name, subnet, bridge)
             async with self._firewall.isolating(bridge):
                 yield GroupNetwork(by_member, lanes)
         finally:
@@ -147,22 +137,22 @@ class Networks:
         return ipaddress.IPv4Network(found[1]), found[2]
 
     def _lanes(
-        self, group: Task, network: str, subnet: ipaddress.IPv4Network
-    ) -> dict[str, tuple[Lane, Lane]]:
+        self, group: Task, network: str, subnet: ipaddress.IPv4Network, bridge: str
+    ) -> dict[str, tuple[Lane, ...]]:
         """In each lane, the member's own names lead to that lane, so that a health check which uses
         them tests the right version. Errors: CannotStart."""
         numbers = itertools.count(len(group.members) + 2)
+        shared = {"host.containers.internal": subnet[1], **_addresses(group, subnet)}
 
         def lane(member: Task, suffix: str) -> Lane:
             address = subnet[next(numbers)]
-            table = _addresses(group, subnet) | dict.fromkeys(_names(member.name, member), address)
+            table = shared | dict.fromkeys(_names(member.name, member), address)
             hosts_file = self._write_hosts_file(table, f"{network}@{address}", subnet)
             hosts = _hosts_options(member, table, hosts_file)
-            return Lane(suffix, address, (_join(network, (), address), LOW_PORTS, *hosts))
+            return Lane(suffix, address, subnet, bridge, (LOW_PORTS, *hosts))
 
         members = (each for each in group.members if each.name in starting_first(group))
-        first, second = LANE_SUFFIXES
-        return {each.name: (lane(each, first), lane(each, second)) for each in members}
+        return {each.name: tuple(lane(each, suffix) for suffix in SUFFIXES) for each in members}
 
     def _write_hosts_file(
         self, members: Mapping[str, ipaddress.IPv4Address], name: str, subnet: ipaddress.IPv4Network
@@ -182,7 +172,7 @@ class Networks:
 
     async def _remove(self, name: str, run: RunInstance) -> None:
         for member in run.task.member_names:
-            for suffix in ("", *LANE_SUFFIXES):
+            for suffix in ("", *SUFFIXES):
                 await self._podman.removed(container_name(run.name, run.slot, member + suffix))
         await trio.to_thread.run_sync(remove_networks, f"label={LABEL}", f"name=^{name}$")
 
@@ -239,7 +229,7 @@ def _members(
 ) -> list[tuple[list[str], ipaddress.IPv4Address]]:
     """The host names and the address of each member. Errors: CannotStart."""
     names = [_names(*each) for each in zip(group.member_names, group.members, strict=True)]
-    if len(names) + len(LANE_SUFFIXES) * len(starting_first(group)) > subnet.num_addresses - 3:
+    if len(names) + len(SUFFIXES) * len(starting_first(group)) > subnet.num_addresses - 3:
         raise CannotStart(f"its network {subnet} has too few addresses for {len(names)} members")
     addresses = [subnet[number + 2] for number in range(len(names))]  # the first is the gateway's
     return list(zip(names, addresses, strict=True))
@@ -255,5 +245,5 @@ def _names(name: str, member: Task) -> list[str]:
 
 
 def _join(network: str, names: Sequence[str], address: ipaddress.IPv4Address) -> str:
-    aliases = "".join(f",alias={name}" for name in names)
-    return f"--network={network}:ip={address},mac=02:6d:{address.packed.hex(':')}{aliases}"
+    aliases = ",".join(f"alias={name}" for name in names)
+    return f"--network={network}:ip={address},mac={mac_of(address)},{aliases}"

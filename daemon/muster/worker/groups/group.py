@@ -294,7 +294,7 @@ class Group:
             member.lets_next_start = True
             if member.is_up or not member.must_settle:
                 self._set_up(member)
-        elif event.why and task.restarts_alone:
+        elif event.why and self._restarts_alone(member):
             member.failed_check = event.why
             self._set_problem(member, event.why)
             self._nursery.start_soon(self.stop, member)
@@ -357,7 +357,8 @@ class Group:
             if self._is_excused(member):
                 member.failures = min(member.failures, EXCUSED_FAILURES_MAX)
             is_spared = self._is_side(member.name) and self.is_up.is_set()
-            if not task.restarts_alone or (member.failures >= FAILURES_MAX and not is_spared):
+            is_exhausted = member.failures >= FAILURES_MAX and not is_spared
+            if is_exhausted or not self._restarts_alone(member):
                 self._fail(member, status, member.failures)
                 return
             # It has to outlive its last start clearly, or each round of a loop would count as up.
@@ -390,6 +391,11 @@ class Group:
             self._endings[member.name] = status.ending
         self._set_up(member, status.ending if has_failed else "")
         return True
+
+    def _restarts_alone(self, member: Member) -> bool:
+        """The crash of an old version must not cut the migration of its successor short."""
+        has_successor = member.lane is not None and self._overlap.is_under_way
+        return member.run.task.restarts_alone or has_successor
 
     def _is_side(self, name: str) -> bool:
         return self._run.digests is not None and name in self._run.digests.side
@@ -439,6 +445,7 @@ class Group:
         again = Member(self._run, member.name, self.shared, self._on_member_event)
         self._members[member.name] = again
         again.problem = member.problem
+        again.image_id = member.image_id
         again.failures = member.failures
         again.lets_next_start = member.lets_next_start
         again.is_replacement = member.is_replacement

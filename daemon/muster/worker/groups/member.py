@@ -13,7 +13,7 @@ import trio
 from msgspec.structs import replace
 
 from muster.base.world import Clock
-from muster.worker.containers.networks import Lane
+from muster.worker.containers.lanes import Lane
 from muster.worker.groups.parents import Parent
 from muster.worker.instances import OrderedInstance, RunningInstance
 from muster_protocol.programs.exchange import (
@@ -36,11 +36,11 @@ POLL_INTERVAL_S: Final = 0.1
 
 
 class Holder(Protocol):
-    """Keeps the address and the ports of a start-first member, whose versions use two lanes in
+    """Keeps the address and the ports of a start-first member, whose versions use its lanes in
     turn (`holders`)."""
 
-    lanes: tuple[Lane, Lane]
-    """The first one is that of the current version."""
+    lanes: tuple[Lane, ...]
+    """The first one is that of the current version, and the second that of the next."""
 
     async def forward_to(self, lane: Lane) -> None:
         """Send new connections there. Open ones stay where they are. Errors: CannotStart."""
@@ -56,7 +56,7 @@ class Shared(msgspec.Struct, frozen=True, kw_only=True):
     """For its commands."""
     networks: Mapping[str, tuple[str, ...]] = {}
     """For a group with a network: the options of `podman run` for each member."""
-    lanes: Mapping[str, tuple[Lane, Lane]] = {}
+    lanes: Mapping[str, tuple[Lane, ...]] = {}
     holders: Mapping[str, Holder] = {}
     """Both are for the start-first members."""
 
@@ -94,8 +94,8 @@ class Member(OrderedInstance):
         self._may_group_overlap = group.task.may_overlap
         has_own_network = task.container is not None and task.container.network
         self.network = () if has_own_network else shared.networks.get(name, ())
-        if self.lane is not None:
-            self.network = self.lane.options
+        self.image_id = ""
+        """In a group with `start-first`, a restart keeps its image: a release may move the tag."""
         self.digest = digest_in(group, name)
         self.is_replacement = False
         """It has joined a group that was running already."""

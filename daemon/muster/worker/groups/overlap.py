@@ -3,8 +3,8 @@
 
 Releases follow each other, and only the newest order counts:
 
-1. Wait until the old members of the previous release have ended. They hold the second lane, and the
-   next migration may remove what they still need.
+1. Wait until the old members of earlier releases have ended, if they hold the next lane, or if a
+   migration may remove what they still need.
 2. Run the changed migrations, one after the other.
 3. Start the candidates, and wait until all have been healthy for `PROVEN_S`.
 4. Switch. The group now follows the new order, and so replaces its side members.
@@ -96,6 +96,10 @@ class Overlap:
         """The members that run beside the current ones."""
         return [*self._candidates.values(), *self._old]
 
+    @property
+    def is_under_way(self) -> bool:
+        return bool(self._planned) and not self._must_give_up()
+
     def added_to(self, described: Described) -> Described:
         run = self._begun
         tasks = dict(zip(run.task.member_names, run.task.members, strict=True))
@@ -159,7 +163,13 @@ class Overlap:
         return self.wanted.version != self._begun.version
 
     def _may_begin(self) -> bool:
-        return self._is_superseded() and not (self._old and self._plan(self.wanted))
+        if not self._is_superseded():
+            return False
+        digests = self.wanted.digests
+        planned = self._plan(self.wanted)
+        lanes = [self._holders[name].lanes[1] for name in planned if name in self._holders]
+        migrates = len(lanes) < len(planned) and not (digests and digests.is_returned)
+        return not any(migrates or each.lane in lanes for each in self._old)
 
     def _plan(self, run: RunInstance) -> list[str]:
         """The members that this order starts beside the current ones, the migrations first."""
@@ -248,7 +258,7 @@ class Overlap:
         for candidate in self._servers():
             self._note(f"{candidate.name}: the traffic has switched to its new version")
             holder = self._holders[candidate.name]
-            holder.lanes = holder.lanes[1], holder.lanes[0]
+            holder.lanes = *holder.lanes[1:], holder.lanes[0]
             old = self._group.current[candidate.name]
             old.role = Role.OLD
             old.is_outdated = True

@@ -40,46 +40,39 @@ def why_never(program: Program, size: int) -> str:
     """Why this program can never run; "" if it may. `size`: its bytes with its secret files."""
     task = program.task
     command = task.container or task.command
-    return (
-        first_broken(
-            (
-                sum(map(bool, (command, task.unit, task.where, task.agent, task.members))) != 1,
-                "name one thing that it runs, also to change it: a command, unit, image or agent",
-            ),
-            (task.agent and task.once, AGENT_AS_JOB),
-            broken_if(_why_not_keyed(program)),
-            broken_if(_why_no_placement(program)),
-            broken_if(_why_no_volume(program)),
-            (
-                program.fence and (program.everywhere or task.may_overlap),
-                "`fence` is for a program that may run once only: not everywhere, at boot or alone",
-            ),
-            broken_if(why_no_storage(program)),
-            broken_if(_why_no_schedule(program)),
-            (
-                task.start_within_s and not task.agent,
-                "`start-within` limits the import of an agent",
-            ),
-            (task.limit_s and not task.once, "only a job has a time limit"),
-            (
-                task.like_cron and (not task.once or task.unit or task.container),
-                "only a job that is a command can run like one of cron",
-            ),
-            (program.retry and not task.once, "only a job can be repeated after its host died"),
-            (
-                bool(program.quota_bytes) and task.agent is None,
-                "only agents save data, so only they can have a `quota`",
-            ),
-            broken_if(_why_no_trial(program)),
-            broken_if(_why_no_gpus(task) or why_no_targets(program)),
-            broken_if(_why_no_deps(task) or why_no_artifacts(task)),
-            broken_if(why_member_only(task) or why_no_owner(task)),
-            broken_if(_why_no_grants(task)),
-            broken_if(_why_too_large(program, size)),
-        )
-        or _why_no_parts(program)
-        or why_no_overlap(program)
-    )
+    return first_broken(
+        (
+            sum(map(bool, (command, task.unit, task.where, task.agent, task.members))) != 1,
+            "name one thing that it runs, also to change it: a command, unit, image or agent",
+        ),
+        (task.agent and task.once, AGENT_AS_JOB),
+        broken_if(_why_not_keyed(program)),
+        broken_if(_why_no_placement(program)),
+        broken_if(_why_no_volume(program)),
+        (
+            program.fence and (program.everywhere or task.may_overlap),
+            "`fence` is for a program that may run once only: not everywhere, at boot or alone",
+        ),
+        broken_if(why_no_storage(program)),
+        broken_if(_why_no_schedule(program)),
+        (task.start_within_s and not task.agent, "`start-within` limits the import of an agent"),
+        (task.limit_s and not task.once, "only a job has a time limit"),
+        (
+            task.like_cron and (not task.once or task.unit or task.container),
+            "only a job that is a command can run like one of cron",
+        ),
+        (program.retry and not task.once, "only a job can be repeated after its host died"),
+        (
+            bool(program.quota_bytes) and task.agent is None,
+            "only agents save data, so only they can have a `quota`",
+        ),
+        broken_if(_why_no_trial(program)),
+        broken_if(_why_no_gpus(task) or why_no_targets(program)),
+        broken_if(_why_no_deps(task) or why_no_artifacts(task)),
+        broken_if(why_member_only(task) or why_no_owner(task)),
+        broken_if(_why_no_grants(task)),
+        broken_if(_why_too_large(program, size)),
+    ) or _why_no_parts(program)
 
 
 def _is_single(program: Program) -> bool:
@@ -137,7 +130,8 @@ def _why_no_volume(program: Program) -> str:
 
 def _why_no_parts(program: Program) -> str:
     task = program.task
-    return (why_no_group(program) if task.members else why_no_task(task)) or why_no_routes(program)
+    reason = why_no_group(program) if task.members else why_no_task(task)
+    return reason or why_no_routes(program) or why_no_overlap(program)
 
 
 def _why_no_deps(task: Task) -> str:
