@@ -30,6 +30,7 @@ from muster_protocol.programs.rules.storage import check_change
 from muster_protocol.programs.rules.stricter import check_no_new_fault
 from muster_protocol.programs.rules.tasks import ENGINE, LEAVES_CONTAINER, starts_container
 from muster_protocol.programs.schedule import delay_of, next_run
+from muster_protocol.programs.slots import with_counts
 
 __all__ = [
     "DECLARATION_BYTES_MAX",
@@ -99,6 +100,7 @@ def completed(program: Program, *, name: str, files: tuple[str, ...], size: int)
         cron=NICKNAMES.get(program.cron, program.cron),
         zone=(program.zone or "UTC") if program.cron else "",
     )
+    program = with_counts(program)
     if reason := why_never(program, size + len(record_bytes(program))):
         raise UsageError(_one_line(reason))
     if (group := as_group(name, program)) is not program:

@@ -25,6 +25,7 @@ from muster_protocol.programs.member_jobs import started_names
 from muster_protocol.programs.overlap import migrations_of, starting_first
 from muster_protocol.programs.records import Container, Program, Task
 from muster_protocol.programs.rules.paths import VOLUME_NAME
+from muster_protocol.programs.slots import in_slot
 
 MIGRATION_WAIT_S_MAX: Final = 3_600.0
 """How long a running migration holds up a change of its group. As with a member's scheduled run,
@@ -45,7 +46,7 @@ def digests_of(program: Program) -> GroupDigests:
     migrations: list[bytes] = []
     for name, member in zip(task.member_names, task.members, strict=True):
         container = replace(member.container or Container(image=""), resolve="")
-        plain = replace(member, container=container, not_as_root=False)
+        plain = replace(member, container=container, not_as_root=False, replicas=0)
         own = plain, _secrets(program, name), program.member_restarts.get(name)
         inherited = [secrets] if overlapping else [] if member.schedule else migrations
         members[name] = _digest(*own, *inherited)
@@ -98,6 +99,7 @@ def outdated_members(program: Program, state: InstanceState) -> tuple[str, ...] 
     """The members that a running instance has to replace. None if the group restarts."""
     if not 0 < program.in_place_since <= state.version:
         return None
+    program = in_slot(program, state.slot)
     new = digests_of(program)
     running = {each.name: each.digest for each in state.members}
     wanted = {name: new.members[name] for name in started_names(program.task)}

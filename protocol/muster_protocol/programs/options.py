@@ -129,7 +129,7 @@ SECTIONS: Final[Mapping[str, tuple[Option, ...]]] = {
                help="limit the saved states and entries of an agent's program, such as 100M"),
     ),
     "placement and failover": (
-        Option("replicas", "program.replicas", "instances", "N", takes_float=True,
+        Option("replicas", "program.replicas", "instances", "N", scope="both", takes_float=True,
                help="run N instances, each on a different host"),
         Option("everywhere", "program.everywhere", "flag", help="run one instance on every host"),
         Option("on", "program.on", "nodes", "NODE,...", help="run only on these hosts"),
@@ -357,6 +357,7 @@ ROWS: Final = (
     Option("restart", "task.restart", needs=f.MEMBERS),
     Option("health", "health.from_image", needs=f.IMAGE_HEALTH),
     Option("cron", "task.schedule", needs=f.MEMBER_JOBS),
+    Option("replicas", "task.replicas", "instances", needs=f.GROUP_REPLICAS),
     Option("class", "agent.kind"),
     Option("code", "agent.digest"),
     Option("deps", "deps.lock"),

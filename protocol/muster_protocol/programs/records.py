@@ -423,6 +423,8 @@ class Task(Record, frozen=True, kw_only=True):
     """This member is a cron job. It does not start with its group."""
     second_address: str = ""
     """For the ingress: an IPv6 address that moves together with its IPv4 `address`."""
+    replicas: Annotated[int, msgspec.Meta(ge=0, le=REPLICAS_MAX)] = 0
+    """This member runs in so many instances of its group. 0: in as many as `Program.replicas`."""
 
     @property
     def addresses(self) -> tuple[str, ...]:

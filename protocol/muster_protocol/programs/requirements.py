@@ -17,6 +17,7 @@ from muster_protocol.programs.options import ROWS
 from muster_protocol.programs.postgres.declaration import is_database
 from muster_protocol.programs.records import INGRESS_COMMAND, Program, Task
 from muster_protocol.programs.routes import is_wildcard, prefixes_of
+from muster_protocol.programs.slots import is_replicated
 
 ACCEPTED_EARLY: Final = (features.GROUPS, features.SCHEDULING)
 """These are accepted once all members know them, even while the cluster version is held back."""
@@ -48,6 +49,7 @@ def _unknown_to(worker_version: int) -> tuple[_Use, ...]:
 
 
 def _uses() -> Iterator[_Use]:
+    yield features.GROUP_REPLICAS, "a group with `replicas`", is_replicated
     yield features.BLOBS, "code of more than 256 KiB", lambda p: _has_large_code(p.task)
     yield features.DUAL_STACK, "a second address", lambda p: p.task.second_address
     for option in ROWS:

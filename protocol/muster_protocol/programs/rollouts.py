@@ -106,6 +106,8 @@ class Rollout(Record, frozen=True, kw_only=True):
     """It returns to the good version, whose instances need no restart."""
     passed: UInt = 0
     """No start of this version or of an earlier one is gated."""
+    is_migrated: bool = False
+    """For a group with `replicas`: its first instance has finished this version's migrations."""
     failure: Failure | None = None
     """Of this version, or of the one from which the leader has rolled back."""
     verdicts: dict[UInt, Verdict] = msgspec.field(default_factory=dict)

@@ -31,6 +31,7 @@ from muster_protocol.programs.routes import (
     routed_ports,
 )
 from muster_protocol.scheduler.member_updates import interrupted
+from muster_protocol.programs.slots import absent_members
 from muster_protocol.scheduler.overview import InstanceView, RouteView
 from muster_protocol.scheduler.stored import InstanceKey, StoredPrograms
 from muster_protocol.scheduler.worker_sessions import WorkerSessions
@@ -73,6 +74,7 @@ def route_views(
             candidates = []
             if program.is_wanted and not is_contested:
                 candidates = [each for each in held[name] if _has_port(each, port)]
+                candidates = [each for each in candidates if _has_member(program, each, route)]
             serving = (
                 each
                 for each in candidates
@@ -125,6 +127,13 @@ def serving_fronts(stored: StoredPrograms, sessions: WorkerSessions) -> list[str
         if held and condition_of(program.record, worker.states.get(held.revision)).is_up:
             serving.append(session)
     return serving
+
+
+def _has_member(program: Program, instance: InstanceView, route: Route) -> bool:
+    """Whether an instance runs a route's member. It may still have the count of another version."""
+    if instance.state is None:
+        return route.member not in absent_members(program, instance.slot)
+    return all(each.name != route.member for each in instance.state.runs)
 
 
 def _has_port(instance: InstanceView, port: int) -> bool:

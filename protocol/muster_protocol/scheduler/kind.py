@@ -1,6 +1,7 @@
 """The interface between `Plan` and the kinds of programs.
 
-    Kind ─┬─ Service ── AgentService ── KeyedClass     kind_service, kind_agent, kind_keyed
+    Kind ─┬─ Service ┬─ AgentService ── KeyedClass     kind_service, kind_agent, kind_keyed
+          │          └─ ReplicatedGroup                kind_group
           └─ Job ────── ScheduledJob ── BootJob        kind_job, kind_scheduled
 
 An object has the rules for one program. `Plan` makes new ones for each decision, so they may cache.
@@ -98,6 +99,16 @@ class Kind(abc.ABC):
         return True
 
     # --- the search for a host --------------------------------------------------------------
+
+    def why_not_yet(self, decision: Decision, instance: InstanceKey) -> Reason:
+        """Why a free instance waits for another instance of its program; "" if it does not."""
+        return ""
+
+    def displaced_by(
+        self, decision: Decision, search: HostSearch, instance: InstanceKey
+    ) -> InstanceKey | None:
+        """The running instance that leaves its host to this one, which all hosts have refused."""
+        return None
 
     def pick_host(
         self,

@@ -31,7 +31,7 @@ class Service(Kind):
     ) -> bool:
         if decision.stored.is_gated(instance):
             return True  # it serves nobody, and no other host has its data
-        if not rollout.is_its_turn(decision, search, instance, self.program):
+        if not self._is_its_turn(decision, search, instance):
             return False
         if reason := why_not_restart(decision, instance, self.program):
             decision.notes[instance] = Plain(reason)
@@ -47,6 +47,10 @@ class Service(Kind):
         is_excluded = facts is not None and mismatch(self.program, host, facts.labels)
         if self.program.keyed or not (is_excluded and serves(decision.condition(instance))):
             return True
+        return rollout.is_its_turn(decision, search, instance, self.program)
+
+    def _is_its_turn(self, decision: Decision, search: HostSearch, instance: InstanceKey) -> bool:
+        """Whether the other instances let this one get the new version now."""
         return rollout.is_its_turn(decision, search, instance, self.program)
 
     def _has_replacement(

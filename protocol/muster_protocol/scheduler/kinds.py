@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from muster_protocol.programs.records import Container, Program
+from muster_protocol.programs.slots import is_replicated
 from muster_protocol.programs.workloads import (
     Address,
     Agent,
@@ -14,6 +15,7 @@ from muster_protocol.programs.workloads import (
 )
 from muster_protocol.scheduler.kind import Kind
 from muster_protocol.scheduler.kind_agent import AgentService
+from muster_protocol.scheduler.kind_group import ReplicatedGroup
 from muster_protocol.scheduler.kind_job import Job
 from muster_protocol.scheduler.kind_keyed import KeyedClass
 from muster_protocol.scheduler.kind_scheduled import BootJob, ScheduledJob
@@ -33,4 +35,4 @@ def kind_of(program: Program) -> Kind:
         case Agent(code):
             return KeyedClass(program) if code.keyed else AgentService(program)
         case Command() | Unit() | Container() | Group() | Address() | Ingress():
-            return Service(program)
+            return ReplicatedGroup(program) if is_replicated(program) else Service(program)

@@ -220,7 +220,7 @@ def why_run_goes_first(
     The repair of a group that does not serve waits for none."""
     name = instance[0]
     program = decision.stored.programs[name].record
-    for member in jobs_of(program.task):
+    for member in jobs_of(program.task) if instance[1] == "0" else ():
         entry = decision.stored.jobs.get((name, member))
         if entry is None or not entry.record.allocation.session:
             continue

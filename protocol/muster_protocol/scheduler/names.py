@@ -32,6 +32,7 @@ from muster_protocol.base.wire.membership import PRESENT, MemberState
 from muster_protocol.programs.conditions import is_partial, serves
 from muster_protocol.programs.records import Program
 from muster_protocol.programs.side_members import lacks_server
+from muster_protocol.programs.slots import has_no_server
 from muster_protocol.scheduler.overview import InstanceView, NamedProgram
 from muster_protocol.types import Address, NodeId
 
@@ -71,6 +72,8 @@ def named_programs(
         is_spare = is_partial(condition) and instance.name in served
         if is_spare and program and instance.state and lacks_server(program, instance.state):
             continue  # clients may want the very member that is down
+        if program and has_no_server(program, instance.slot):
+            continue
         is_unreported = instance.state is None and instance.allocation.session in unheard
         is_presumed = is_unreported and instance.epoch not in doubtful
         if instance.epoch and (is_presumed or condition.is_up):

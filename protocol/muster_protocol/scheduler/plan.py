@@ -97,8 +97,17 @@ class Plan:
                 self._reconcile_assigned(instance, self._stored.allocations[instance])
             else:
                 self._reconcile_free(instance)
+        self._displace()
         self._keep_stand_ins()
         decide_runs(self._decision)
+
+    def _displace(self) -> None:
+        decision = self._decision
+        for instance in decision.refused:
+            other = self._kinds[instance[0]].displaced_by(decision, self, instance)
+            if other is not None and self._may_leave(other, decision.allocation(other)):
+                decision.leaving[other] = None
+                decision.notes[other] = Plain(f"it leaves its host to instance {instance[1]}")
 
     def _keep_stand_ins(self) -> None:
         decision = self._decision
@@ -329,6 +338,7 @@ class Plan:
         kind = self._kinds[name]
         reason = self._why_on_hold() or why_not_start(self._stored, kind.program)
         reason = reason or kind.why_not_now(allocation, decision.wall, self._hosts.boot_id(slot))
+        reason = reason or kind.why_not_yet(decision, instance)
         if reason:  # such as a backoff after a failure, or a run that is not due
             decision.notes[instance] = reason
             return False

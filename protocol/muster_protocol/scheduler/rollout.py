@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Container
 from typing import Final
 
 from msgspec.structs import replace
@@ -11,6 +12,7 @@ from muster_protocol.programs.exchange import InstanceState, MemberPhase
 from muster_protocol.programs.member_jobs import last_started
 from muster_protocol.programs.reasons import Plain
 from muster_protocol.programs.records import Allocation, Program, Task
+from muster_protocol.programs.slots import in_slot
 from muster_protocol.programs.workloads import is_agent
 from muster_protocol.scheduler.decision import Decision, HostSearch
 from muster_protocol.scheduler.gpus import is_busy
@@ -52,7 +54,12 @@ def is_updated_in_place(
 
 
 def is_its_turn(
-    decision: Decision, search: HostSearch, instance: InstanceKey, program: Program
+    decision: Decision,
+    search: HostSearch,
+    instance: InstanceKey,
+    program: Program,
+    *,
+    ignored: Container[InstanceKey] = (),
 ) -> bool:
     """Whether this instance may stop now to get the new version, because all others are available.
     Those that no host can run do not count, nor do those of silent hosts. One that has never become
@@ -67,11 +74,24 @@ def is_its_turn(
         goes_first = serves(condition) and _has_failed_version(decision, other, program)
         if slot == own_slot or (_is_available(decision, other, program) and not goes_first):
             continue
-        if not (decision.is_silent(other) or _has_no_host(decision, search, other, program)):
+        if not (other in ignored or is_absent(decision, search, other, program)):
             which = decision.hosts.name(slot) if program.everywhere else f"instance {slot}"
             decision.notes[instance] = Plain(KEEPS_EARLIER.format(which))
             return False
     return True
+
+
+def lets_others_go(decision: Decision, instance: InstanceKey, program: Program) -> bool:
+    """Whether no other instance waits for this one in `is_its_turn`."""
+    has_failed = _has_failed_version(decision, instance, program)
+    return _is_available(decision, instance, program) and not has_failed
+
+
+def is_absent(
+    decision: Decision, search: HostSearch, instance: InstanceKey, program: Program
+) -> bool:
+    """Whether the host of an instance is silent, or no host can run it."""
+    return decision.is_silent(instance) or _has_no_host(decision, search, instance, program)
 
 
 def stand_ins(decision: Decision, name: str, program: Program) -> list[InstanceKey]:
@@ -180,7 +200,7 @@ def proven_s(program: Program, state: InstanceState) -> float:
     """How long an instance has shown that it works. If only time shows that, its start does not
     count: a group may spend a minute on a migration before its application runs for the first
     time. The worker itself waits for a member that restarts alone."""
-    task = program.task
+    task = in_slot(program, state.slot).task
     last = task.members[last_started(task)] if task.members else task
     if state.updated_s:
         return state.age_s - state.updated_s

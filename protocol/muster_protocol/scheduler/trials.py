@@ -54,6 +54,7 @@ from muster_protocol.programs.side_members import lacks_server
 from muster_protocol.programs.wording import say
 from muster_protocol.scheduler.changes import ClusterSignal, PlannedChange
 from muster_protocol.scheduler.decision import Decision
+from muster_protocol.scheduler.kind_group import with_migrations
 from muster_protocol.scheduler.overview import RolloutView
 from muster_protocol.scheduler.placement import (
     Choice,
@@ -137,7 +138,7 @@ class Trials:
         before = self._obstacles
         self._obstacles = {}
         for name, rollout in decision.rollouts.items():
-            trial = Trial(decision, name, rollout)
+            trial = Trial(decision, name, with_migrations(decision, name, rollout))
             if not (rollout.is_open and trial.program.is_wanted):
                 change = trial.begin()
             elif trial.has_passed():

@@ -31,6 +31,7 @@ from muster_protocol.programs.overlap import starting_first
 from muster_protocol.programs.records import Program, StoredRecord
 from muster_protocol.programs.rollouts import migration_wait_s
 from muster_protocol.programs.side_members import side_members
+from muster_protocol.programs.slots import in_slot
 from muster_protocol.programs.workloads import is_group
 from muster_protocol.scheduler.backends import start_delay_s
 from muster_protocol.scheduler.checks import Checks, never_runs
@@ -167,6 +168,7 @@ class Orders(msgspec.Struct, frozen=True):
 
 
 def _run(key: InstanceKey, row: _Assigned, program: Program, data: DataOrder | None) -> RunInstance:
+    program = in_slot(program, key[1])
     task = program.task
     digests = digests_of(program) if is_group(task) and row.version == program.version else None
     return RunInstance(*key, row.epoch, row.version, task, data=data, digests=digests)
@@ -183,7 +185,7 @@ def _for_start(run: RunInstance, stored: StoredPrograms, lists: ListHolders) -> 
         data = DataOrder(lost=origin.lost, base=origin.base, rules=program.image_rules)
         run = replace(run, data=replace(data, is_trial=stored.is_gated(instance)))
     if run.digests is None and is_group(run.task):
-        run = replace(run, digests=digests_of(program))
+        run = replace(run, digests=digests_of(in_slot(program, run.slot)))
     return run if lists.knows_all_lists else replace(run, delay_s=start_delay_s(stored, instance))
 
 

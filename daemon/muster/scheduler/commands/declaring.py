@@ -31,6 +31,7 @@ from muster_protocol.programs.records import (
     Route,
     Task,
 )
+from muster_protocol.programs.slots import with_counts
 from muster_protocol.programs.workloads import (
     Address,
     Agent,
@@ -92,7 +93,7 @@ def declared(
         redirects=redirects([each for table in (args, *members) for each in table.redirect]),
         allow_from=allow_lists([each for table in (args, *members) for each in table.allow_from]),
     )
-    program = Program(task=task, data=DataRules(**rules) if rules else None, **fields)
+    program = with_counts(Program(task=task, data=DataRules(**rules) if rules else None, **fields))
     tables = [("", args), *((f"{member.name}/", member) for member in members)]
     texts = [(owner, text) for owner, table in tables for text in table.secret]
     secrets = _secrets(texts, context, directory)
@@ -197,7 +198,7 @@ def _member(args: argparse.Namespace, local: LocalFiles) -> Task:
             raise UsageError(reason)
     if args.restart in ("on-failure", "no"):
         task = replace(task, restart=args.restart, restarts_alone=True)
-    return replace(task, name=args.name)
+    return replace(task, name=args.name, replicas=args.replicas or 0)
 
 
 def _schedule(member: argparse.Namespace, context: Context) -> MemberSchedule | None:

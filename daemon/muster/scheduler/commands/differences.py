@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
+from msgspec.structs import replace
 
 from muster.scheduler.commands.option_values import KINDS, shell
 from muster_protocol.programs.options import BY_PATH, DEFAULTS, Option
@@ -24,6 +25,7 @@ from muster_protocol.programs.records import (
     Program,
     Task,
 )
+from muster_protocol.programs.slots import count_of, is_replicated
 
 NONE: Final = "(none)"
 
@@ -33,7 +35,7 @@ def differences(before: Program | None, after: Program, changes: Sequence[str] =
     `changes`: the fields that the daemon has found to differ. Only it can compare secrets."""
     old = before or Program(task=Task())
     lines = [
-        *_of_task(old.task, after.task),
+        *_of_task(*_with_all_counts(old, after)),
         *_of_fields("data", old.data, after.data),
         *_of_fields("program", old, after, but=("routes", "redirects", "allow_from")),
         *_by_name("route", _routes(old), _routes(after), "{} -> {}".format),
@@ -48,6 +50,15 @@ def differences(before: Program | None, after: Program, changes: Sequence[str] =
     if files and (has_same_names or after.secret_origins) and (has_new_id or "secrets" in changes):
         lines.append(f"secret: new contents (of {', '.join(files)})")
     return lines
+
+
+def _with_all_counts(*programs: Program) -> Iterator[Task]:
+    """The tasks of these programs. If one has `replicas`, each member shows its count."""
+    has_counts = any(map(is_replicated, programs))
+    for program in programs:
+        members = program.task.members
+        counted = (replace(each, replicas=count_of(program, each)) for each in members)
+        yield replace(program.task, members=tuple(counted)) if has_counts else program.task
 
 
 def _lists(program: Program) -> dict[str, str]:

@@ -77,6 +77,7 @@ def _member_table(
     computed = {
         "port": ports,
         "secret": secrets,
+        "replicas": member.replicas,
         "random-delay": own.delay_s and _longest_delay(f"{group}/{name}", int(own.delay_s)),
         **({"once": None} if member.is_migration else {}),
     }

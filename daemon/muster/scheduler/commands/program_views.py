@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from muster.control.cli.render import VALUE_SHOWN, Block, Styled, Table, age
 from muster_protocol.programs.reasons import LOADS, Plain, cause_of, code_of
 from muster_protocol.programs.records import Container, Task
+from muster_protocol.programs.slots import absent_members
 from muster_protocol.programs.workloads import (
     Address,
     Agent,
@@ -163,11 +164,22 @@ def _lines(row: ProgramRow, *, has_many: bool) -> list[list[str]]:
             _state(_shown_state(instance.state, row.copies if is_class else [instance])),
             instance.node or "-",
             "-" if instance.age_s is None else short_duration(instance.age_s),
-            EARLIER if not is_class and _runs_earlier_version(row, instance) else summary,
+            _what_runs(row, instance) or summary,
             _short(_note(row, instance), NOTE_SHOWN),
         ]
         for instance in ([_as_one(row)] if is_class else row.copies)
     ]
+
+
+def _what_runs(row: ProgramRow, instance: InstanceRow) -> str:
+    """The summary of an instance that does not run all of its declaration; otherwise ""."""
+    if row.program is None or row.program.keyed:
+        return ""
+    if _runs_earlier_version(row, instance):
+        return EARLIER
+    absent = absent_members(row.program, instance.copy)
+    names = (name for name in row.program.task.member_names if absent and name not in absent)
+    return _short(", ".join(names), VALUE_SHOWN)
 
 
 def _runs_earlier_version(row: ProgramRow, instance: InstanceRow) -> bool:

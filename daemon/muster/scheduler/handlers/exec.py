@@ -26,6 +26,7 @@ from muster_protocol.programs.exchange import Phase
 from muster_protocol.programs.members import find_member
 from muster_protocol.programs.overlap import member_in
 from muster_protocol.programs.releases import exceeding
+from muster_protocol.programs.slots import absent_members
 from muster_protocol.scheduler.databases import primary_first
 from muster_protocol.scheduler.overview import InstanceView, Overview
 from muster_protocol.scheduler.stored import no_program
@@ -173,6 +174,11 @@ def _candidates(overview: Overview, params: ExecParams) -> list[InstanceView]:
     ]
     if params.slot and not named:
         raise Refused("not-found", f"{name} has no instance {params.slot}: muster ps {name}")
+    program = overview.programs[name]
+    named = [each for each in named if params.member not in absent_members(program, each.slot)]
+    if params.slot and not named:
+        reason = f"{params.member} does not run in instance {params.slot}: muster ps {name}"
+        raise Refused("not-found", reason)
     running = [
         each
         for phase in (Phase.RUNNING, Phase.STARTING, Phase.STOPPING)

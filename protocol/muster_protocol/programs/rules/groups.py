@@ -48,7 +48,6 @@ def why_no_group(program: Program) -> str:
     return (
         first_broken(
             (task.once, "a group runs all the time: declare a job as a program of its own"),
-            (program.replicas > 1, "a group has one instance: leave out `replicas`"),
             (
                 task.data and task.units,
                 "a group with units has no `data`: mount shared storage as its first member",
@@ -99,6 +98,7 @@ def why_member_only(task: Task) -> str:
         (has_alias, "alias"),
         (task.is_migration, "migration"),
         (task.schedule, "schedule"),
+        (task.replicas, "Task.replicas"),
     )
     return first_broken(
         (key, f"only a member of a group has `{key}`"),

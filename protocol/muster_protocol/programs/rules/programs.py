@@ -18,6 +18,7 @@ from muster_protocol.programs.rules.artifacts import why_no_artifacts
 from muster_protocol.programs.rules.broken import broken_if, first_broken
 from muster_protocol.programs.rules.groups import why_member_only, why_no_group, why_no_owner
 from muster_protocol.programs.rules.overlap import why_no_overlap
+from muster_protocol.programs.rules.replicas import why_no_replicas
 from muster_protocol.programs.rules.routes import why_no_routes
 from muster_protocol.programs.rules.storage import why_no_storage
 from muster_protocol.programs.rules.tasks import why_no_task
@@ -47,7 +48,7 @@ def why_never(program: Program, size: int) -> str:
         ),
         (task.agent and task.once, AGENT_AS_JOB),
         broken_if(_why_not_keyed(program)),
-        broken_if(_why_no_placement(program)),
+        broken_if(why_no_replicas(program) or _why_no_placement(program)),
         broken_if(_why_no_volume(program)),
         (
             program.fence and (program.everywhere or task.may_overlap),

@@ -95,7 +95,7 @@ def of(*command: str, **more: object) -> Program:
         (Program(task=replace(AGENT, address="192.0.2.9/24"), everywhere=True), "on one host"),
         (Program(task=replace(SHOP, once=True)), "a group runs all the time"),
         (Program(task=SHOP, cron="@daily"), "declare a job as a program of its own"),
-        (Program(task=SHOP, replicas=2), "a group has one instance: leave out `replicas`"),
+        (Program(task=replace(SERVE, replicas=2)), "only a member of a group has"),
         (Program(task=replace(SHOP, data="/srv/shop")), "with units has no `data`: mount shared"),
         (Program(task=replace(SHOP, user="bob")), "no user: write that for each member"),
         (

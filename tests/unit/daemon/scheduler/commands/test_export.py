@@ -158,6 +158,7 @@ def generated(rng, n):
     first = some({"alias": "www", "await-health": False, "secret": {"own": "key"}}, 0.6)
     first |= {"restart": one("group", "alone", "on-failure", "no"), "health": one("80", "image")}
     stack = [container(1) | first | {"name": "a"}, container(2) | {"name": "b"}]
+    counted = [container(k) | {"name": f"m{k}"} | some({"replicas": 4 - k}, 0.7) for k in (1, 2)]
     address = {"address": f"192.0.2.{n + 1}/24"}
     return one(
         command() | one({}, address), command() | volume, command() | schedule | job,
@@ -165,6 +166,7 @@ def generated(rng, n):
         container() | some({"network": "host"}), address | {"where": f"test {text()}"},
         {"unit": f"u{n}"} | some({"stop-after": time()}),
         {"members": stack, "network": "private"} | one({}, volume),
+        {"members": [{"name": "m", "command": "a", "migration": True}, *counted]},
         {"units": [f"u{n}"], "members": [{"command": "a", "once": True}, command(), container()]},
         {"members": [command(), {"command": "a", "migration": True}, container()]},
         {"command": "cart.py"} | agent | process() | some({"deps": True}),
