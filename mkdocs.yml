@@ -57,6 +57,7 @@ nav:
       - Exec: docs/programs/exec.md
       - Compose projects: docs/programs/compose-projects.md
       - Compose files: docs/programs/compose-files.md
+      - Replicas: docs/programs/replicas.md
       - Routes: docs/programs/routes.md
       - Volumes ★: docs/programs/volumes.md
       - Large volumes: docs/programs/large-volumes.md

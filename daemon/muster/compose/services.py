@@ -430,8 +430,10 @@ class Service:
             self._note(f"`deploy.restart_policy.{key}` is ignored")
 
     def _replicas(self, value: Any) -> None:
-        if values.integer(value) != 1:
-            raise UsageError("a member has one instance: declare it as a program with `replicas`")
+        if (count := values.integer(value)) < 1:
+            raise UsageError("a member runs at least once: leave it out with `profiles`")
+        if self.table.setdefault("replicas", count) != count:
+            raise UsageError("`deploy.replicas` differs from `scale`: keep one")
 
     def _privileged(self, value: Any) -> None:
         if values.flag(value):
@@ -440,7 +442,8 @@ class Service:
     def _deploy(self, value: Any) -> None:
         ignored = ("mode", "labels", "rollback_config", "placement", "update_config")
         given = values.fields(value, ("resources", "replicas", "restart_policy", *ignored))
-        self._replicas(given.pop("replicas", "1"))
+        if "replicas" in given:
+            self._replicas(given.pop("replicas"))
         if "restart_policy" in given:
             self._restart_policy(given.pop("restart_policy"))
         resources = values.fields(given.pop("resources", None), ("limits", "reservations"))

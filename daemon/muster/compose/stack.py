@@ -17,6 +17,7 @@ from muster.compose.extension import EXTENSION, extend, keep_stored_secrets, opt
 from muster.compose.folders import Deployed
 from muster.compose.order import in_start_order
 from muster.compose.project import Project
+from muster.compose.replicas import check_replicas
 from muster.compose.report import Report
 from muster.compose.secret_files import place_secrets
 from muster.compose.services import Service, image_name
@@ -97,6 +98,7 @@ def stack_of(
         with report.at(f"{service.name}: {EXTENSION}"):
             extend(service.table, service.options)
         _check_member(service, project, context, report)
+    check_replicas(services, options.get("replicas"), report)
     if "data" in project.extension and not storage.is_used:
         report.refuse(EXTENSION, "`data` has no effect: no service has a volume")
     report.end_if_refused()

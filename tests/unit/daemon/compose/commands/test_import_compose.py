@@ -63,6 +63,55 @@ def test_the_example_of_the_manual_becomes_what_it_shows(imported: Importer) -> 
     assert all(line in head for line in page.splitlines() if line.startswith("#   "))
 
 
+def test_the_replicas_of_the_manual_keep_their_counts(imported: Importer) -> None:
+    page = (ROOT / "docs/programs/replicas.md").read_text(encoding="utf-8")
+    source, uploads = re.findall(r"(?s)```yaml\n(.*?)```", page)
+    source = source.replace("build: .", "image: shop")
+    outcome = imported(source, "uploads.yaml", files={"uploads.yaml": uploads})
+    counts = {name: member.get("replicas") for name, member in members(outcome).items()}
+    assert counts == {"migrate": None, "web": 3, "worker": None, "report": None}
+    assert "worker: it has no `replicas`, so it runs once" in outcome.out
+    assert members(outcome)["web"]["volume"] == ["/mnt/nas/uploads:/app/uploads"]
+
+
+def test_a_count_of_one_leaves_no_key(imported: Importer) -> None:
+    outcome = imported("services: {a: {image: a, scale: 1}, b: {image: b, deploy: {replicas: 1}}}")
+    assert not any("replicas" in member for member in members(outcome).values())
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_a_proxy_with_its_own_count_stands_before_replicas(imported: Importer, count: int) -> None:
+    proxy = f"{{image: a, ports: ['80:80'], depends_on: [web], x-muster: {{replicas: {count}}}}}"
+    outcome = imported(f"services: {{proxy: {proxy}, web: {{image: a, scale: 3}}}}")
+    assert [int(each["replicas"]) for each in members(outcome).values()] == [3, count]
+
+
+@pytest.mark.parametrize(
+    ("web", "others", "line"),
+    [
+        ("volumes: [/uploads]", "", "`replicas` cannot share a volume: keep uploads in shared"),
+        ("deploy: {replicas: 2}", "", "web: deploy: `deploy.replicas` differs from `scale`"),
+        ("x-muster: {cron: '@daily'}", "a: {image: a}", "web: with `cron`, it runs once"),
+        ("depends_on: [db]", "db: {image: a}", "web: depends_on: web reaches only the members"),
+        (
+            "depends_on: {m: {condition: service_completed_successfully}}",
+            "m: {image: a, depends_on: [db]}, db: {image: a}",
+            "web: depends_on: web reaches only the members on its host, and starts after db",
+        ),
+        (
+            "",
+            "nginx: {image: a, ports: ['80:80'], depends_on: [web]}",
+            "nginx: deploy.replicas: it would run once, and reach only one web: write 3, or 1",
+        ),
+    ],
+)
+def test_replicas_that_cannot_work_get_one_line(
+    imported: Importer, web: str, others: str, line: str
+) -> None:
+    (refusal,) = refusals(imported(f"services: {{web: {{image: a, scale: 3, {web}}}, {others}}}"))
+    assert refusal.startswith(line)
+
+
 @pytest.mark.parametrize(
     ("text", "value"),
     [
@@ -366,7 +415,7 @@ def test_all_refusals_come_at_once_with_service_and_key(imported: Importer) -> N
     services:
       a: {build: ., privileged: true, ports: [80], imgae: a, command: a && b}
       b: {image: b, volumes: [/var/run/docker.sock:/s:ro, /mnt/b:/b, out:/o], user: "${U:?name it}"}
-      c: {image: c, depends_on: [d, e], deploy: {replicas: 2}, cap_add: [FLY], env_file: no.env}
+      c: {image: c, depends_on: [d, e], deploy: {replicas: 0}, cap_add: [FLY], env_file: no.env}
       d: {image: d, depends_on: [c], networks: {default: {ipv4_address: 10.0.0.2}}}
     volumes: {out: {external: true}}
     """
@@ -379,7 +428,7 @@ def test_all_refusals_come_at_once_with_service_and_key(imported: Importer) -> N
         ),
         *(
             "c: env_file: /",
-            "c: deploy: a member has one instance",
+            "c: deploy: a member runs at least once",
             "d: networks: default: a member",
         ),
         *("c: depends_on: there is no service e", "c, d: depends_on: they wait for a cycle"),
