@@ -48,11 +48,16 @@ def why_migration_goes_first(decision: Decision, instance: InstanceKey) -> Reaso
         # Earlier workers do not mark their migrations.
         if not (member.is_migration or member.name in declared):
             continue
-        if state.version < decision.allocation(instance).version:
+        if state.version < decision.allocation(instance).version == _newest(decision, name):
             return say(Code.CHECKING)  # the order that is under way may start it
         if _is_under_way(member, state):
             return say(Code.AWAITS_MIGRATION, detail=name, member=member.name)
     return ""
+
+
+def _newest(decision: Decision, name: str) -> int:
+    """A worker that has missed the order for an earlier version never gets it."""
+    return decision.stored.programs[name].record.version
 
 
 def _is_under_way(migration: MemberState, state: InstanceState) -> bool:
