@@ -35,7 +35,7 @@ RESTART_NOTES: Final = {
 }
 
 
-def in_start_order(services: list[Service], report: Report) -> list[Service]:
+def in_start_order(services: list[Service], report: Report, *, has_replicas: bool) -> list[Service]:
     """Also sets `migration`, `restart` and `await-health`. A cycle is refused."""
     awaited = []
     for service in services:
@@ -52,7 +52,7 @@ def in_start_order(services: list[Service], report: Report) -> list[Service]:
             return services
         chosen = min(ready, key=lambda each: _rank(each, pending) if each in awaited else ())
         ordered.append(pending.pop(chosen.name))
-    ordered = _with_side_members_last(ordered, awaited)
+    ordered = _with_side_members_last(ordered, awaited, may_have_data=not has_replicas)
     for at, service in enumerate(ordered):
         if service in awaited:
             _note_waiting(service, ordered[at + 1 :], report)
@@ -64,7 +64,9 @@ def in_start_order(services: list[Service], report: Report) -> list[Service]:
     return ordered
 
 
-def _with_side_members_last(ordered: list[Service], awaited: list[Service]) -> list[Service]:
+def _with_side_members_last(
+    ordered: list[Service], awaited: list[Service], *, may_have_data: bool
+) -> list[Service]:
     """The group would never start if a member that is waited for needed a later one. So a service
     stays before such a member if that names it, or if it has mounts, as a database does. One
     with the image of a start-first service is a worker instead, which would cause a pause there."""
@@ -72,7 +74,8 @@ def _with_side_members_last(ordered: list[Service], awaited: list[Service]) -> l
     head = ordered[:end]
     awaited_end = max((at for at, each in enumerate(head) if each in awaited), default=0)
     own = {each.table["image"] for each in ordered if each.options.get("start-first")}
-    stores = [x for x in head[:awaited_end] if x.mounts and x.table["image"] not in own]
+    before = head[:awaited_end] if may_have_data else []
+    stores = [each for each in before if each.mounts and each.table["image"] not in own]
     needed = [each for each in head if each in awaited or each in stores]
     for service in needed:  # which grows meanwhile
         others = (each for each in head if each not in needed)

@@ -2,20 +2,28 @@
 
 from __future__ import annotations
 
-from muster.compose import values
+import re
+
 from muster.compose.report import Report
 from muster.compose.services import Service
 from muster_protocol.programs.rules.replicas import lacks_replicas
 
 
-def check_replicas(services: list[Service], default: object, report: Report) -> None:
-    """Call this when the tables of the services are complete. `default`: the `replicas` of the
-    top-level `x-muster`."""
-    counts = {each.name: _count(each.table.get("replicas", default)) for each in services}
+def counts_of(services: list[Service], default: object) -> dict[str, int]:
+    """The count of each service. `default`: the `replicas` of the top-level `x-muster`. A value
+    that is no number counts as 1 here, and is refused later."""
+    given = {x.name: str((x.table | x.options).get("replicas") or default) for x in services}
+    return {name: int(n) if re.fullmatch("[0-9]{1,3}", n) else 1 for name, n in given.items()}
+
+
+def check_replicas(
+    services: list[Service], counts: dict[str, int], report: Report, *, has_default: bool
+) -> None:
+    """Call this when the tables of the services are complete."""
     lasting = [each for each in services if not {"once", "cron"} & each.table.keys()]
     if max((counts[each.name] for each in lasting), default=1) == 1:
         for service in services:  # an earlier release knows no such key
-            if default is None and counts[service.name] == 1:
+            if not has_default and str(service.table.get("replicas")) == "1":
                 service.table.pop("replicas", None)
         return
     for service in lasting:
@@ -24,7 +32,7 @@ def check_replicas(services: list[Service], default: object, report: Report) -> 
             if other in lasting and counts[other.name] < count:
                 reason = lacks_replicas(other.name, dependent=service.name)
                 report.refuse(f"{service.name}: depends_on", reason)
-        if "replicas" in service.table or default is not None:
+        if "replicas" in service.table or has_default:
             continue
         behind = [x for x in lasting if x.name in service.needs and counts[x.name] > count]
         if service.serves and behind:
@@ -32,11 +40,6 @@ def check_replicas(services: list[Service], default: object, report: Report) -> 
             reason = f"it would run once, and reach only one {name}: write {counts[name]}, or 1"
             report.refuse(f"{service.name}: deploy.replicas", reason)
         report.note("it has no `replicas`, so it runs once, in instance 0", service.name)
-
-
-def _count(value: object) -> int:
-    """The member's own check refuses a value that is no number."""
-    return values.integer(str(value)) if str(value).isdecimal() else 1
 
 
 def _needed(service: Service, services: list[Service]) -> list[Service]:

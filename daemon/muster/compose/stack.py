@@ -17,7 +17,7 @@ from muster.compose.extension import EXTENSION, extend, keep_stored_secrets, opt
 from muster.compose.folders import Deployed
 from muster.compose.order import in_start_order
 from muster.compose.project import Project
-from muster.compose.replicas import check_replicas
+from muster.compose.replicas import check_replicas, counts_of
 from muster.compose.report import Report
 from muster.compose.secret_files import place_secrets
 from muster.compose.services import Service, image_name
@@ -89,7 +89,8 @@ def stack_of(
     _check_dependencies(services, project, report)
     _check_networks(services, project, report)
     _set_aliases(services, report)
-    services = in_start_order(services, report)
+    counts = counts_of(services, options.get("replicas"))
+    services = in_start_order(services, report, has_replicas=max(counts.values(), default=1) > 1)
     _name_ports(services)
     secret_bytes = sum(place_secrets(service, project, report) for service in services)
     storage = Storage(project, data, report, Deployed() if report.is_refused else deployed())
@@ -98,7 +99,7 @@ def stack_of(
         with report.at(f"{service.name}: {EXTENSION}"):
             extend(service.table, service.options)
         _check_member(service, project, context, report)
-    check_replicas(services, options.get("replicas"), report)
+    check_replicas(services, counts, report, has_default="replicas" in options)
     if "data" in project.extension and not storage.is_used:
         report.refuse(EXTENSION, "`data` has no effect: no service has a volume")
     report.end_if_refused()

@@ -74,6 +74,20 @@ def test_the_replicas_of_the_manual_keep_their_counts(imported: Importer) -> Non
     assert members(outcome)["web"]["volume"] == ["/mnt/nas/uploads:/app/uploads"]
 
 
+def test_a_single_worker_with_a_file_does_not_pass_for_a_database(imported: Importer) -> None:
+    text = """
+    services:
+      worker: {image: a, volumes: ["./settings:/settings:ro"]}
+      migrate: {image: a}
+      web:
+        image: a
+        scale: 2
+        ports: ["80:80"]
+        depends_on: {migrate: {condition: service_completed_successfully}}
+    """
+    assert list(members(imported(text, files={"settings": ""}))) == ["migrate", "web", "worker"]
+
+
 def test_a_count_of_one_leaves_no_key(imported: Importer) -> None:
     outcome = imported("services: {a: {image: a, scale: 1}, b: {image: b, deploy: {replicas: 1}}}")
     assert not any("replicas" in member for member in members(outcome).values())
