@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from muster_protocol.programs.conditions import Starting, serves
 from muster_protocol.programs.exchange import MemberPhase
+from muster_protocol.programs.members import digests_of
 from muster_protocol.programs.reasons import Plain, Reason
 from muster_protocol.programs.records import Program
 from muster_protocol.programs.rollouts import Rollout, deadline_s
@@ -30,9 +31,9 @@ AWAITS_MIGRATIONS: Final = Plain("it gets the new version once instance 0 has mi
 def with_migrations(decision: Decision, name: str, record: Rollout) -> Rollout:
     """The rollout with `is_migrated`, if slot 0 has just reported the end of its migrations."""
     program = decision.stored.programs[name].record
-    if is_replicated(program) and _migrations(program) and _reports_them_done(decision, name):
-        return replace(record, is_migrated=True)
-    return record
+    if record.is_migrated or not (is_replicated(program) and _migrations(program)):
+        return record
+    return replace(record, is_migrated=_reports_them_done(decision, name))
 
 
 def _migrations(program: Program) -> list[str]:
@@ -45,8 +46,9 @@ def _reports_them_done(decision: Decision, name: str) -> bool:
     state = decision.state((name, FIRST))
     if state is None or state.version != program.version:
         return False
-    done = {m.name for m in state.members if m.phase is MemberPhase.DONE and not m.is_outdated}
-    return done.issuperset(_migrations(program))
+    done = {m.name: m.digest for m in state.members if m.phase is MemberPhase.DONE}
+    wanted = digests_of(program).members
+    return all(done.get(member) == wanted[member] for member in _migrations(program))
 
 
 class ReplicatedGroup(Service):
