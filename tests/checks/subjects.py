@@ -45,8 +45,9 @@ SUBJECTS: Final = {
     "programs": "cron deployments jobs programs scrambled_reasons",
     "runtime": "agents agents_page queue_* resources stuck_threads variable*",
     "scheduler": """deployments failover* fencing gpus_swarm groups image_digests jobs keeper*
-        maintenance member_updates names overlap placement* ports programs* resolvers rollback_note
-        rollouts* spread_* verdicts clones group_rollouts schedules volume_starts""",
+        maintenance member_updates names placement* ports programs* resolvers rollback_note
+        rollouts* spread_* verdicts clones group_rollouts schedules volume_starts
+        group_replicas overlap""",
     "shared": "banlist shared_*",
     "signals": "built_in_signals router_* signal_words",
     "simulator": "*_swarm regressions simulate",
@@ -107,6 +108,7 @@ ON_HOSTS: Final = {
     "acceptance-postgres_operations": OnHosts(6),
     "acceptance-project": OnHosts(4, "compose"),
     "acceptance-remote": OnHosts(1.5, "access api client"),
+    "acceptance-replicas": OnHosts(3.5, "compose scheduler"),
     "acceptance-rollouts": OnHosts(3, "programs scheduler"),
     "acceptance-runbooks": OnHosts(2.5, "control docs node"),
     "acceptance-shared": OnHosts(1.5, "shared"),
