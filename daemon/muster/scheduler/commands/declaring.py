@@ -31,7 +31,6 @@ from muster_protocol.programs.records import (
     Route,
     Task,
 )
-from muster_protocol.programs.slots import with_counts
 from muster_protocol.programs.workloads import (
     Address,
     Agent,
@@ -66,6 +65,7 @@ def declared(
     """The parameters of `retries.put`. `directory`: where the paths of files, secrets and agents
     begin. Errors: UsageError."""
     from muster.scheduler.commands.uploads import Uploads
+    from muster_protocol.programs.slots import with_counts
 
     if re.match(NAME, name) is None:
         rule = "use up to 63 letters, digits, and . _ @ -"

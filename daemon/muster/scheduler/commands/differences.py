@@ -25,7 +25,6 @@ from muster_protocol.programs.records import (
     Program,
     Task,
 )
-from muster_protocol.programs.slots import count_of, is_replicated
 
 NONE: Final = "(none)"
 
@@ -54,6 +53,8 @@ def differences(before: Program | None, after: Program, changes: Sequence[str] =
 
 def _with_all_counts(*programs: Program) -> Iterator[Task]:
     """The tasks of these programs. If one has `replicas`, each member shows its count."""
+    from muster_protocol.programs.slots import count_of, is_replicated
+
     has_counts = any(map(is_replicated, programs))
     for program in programs:
         members = program.task.members

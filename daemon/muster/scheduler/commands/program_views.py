@@ -12,7 +12,6 @@ from msgspec.structs import replace
 from muster.control.cli.render import VALUE_SHOWN, Block, Styled, Table, age
 from muster_protocol.programs.reasons import LOADS, Plain, cause_of, code_of
 from muster_protocol.programs.records import Container, Task
-from muster_protocol.programs.slots import absent_members
 from muster_protocol.programs.workloads import (
     Address,
     Agent,
@@ -173,6 +172,8 @@ def _lines(row: ProgramRow, *, has_many: bool) -> list[list[str]]:
 
 def _what_runs(row: ProgramRow, instance: InstanceRow) -> str:
     """The summary of an instance that does not run all of its declaration; otherwise ""."""
+    from muster_protocol.programs.slots import absent_members
+
     if row.program is None or row.program.keyed:
         return ""
     if _runs_earlier_version(row, instance):

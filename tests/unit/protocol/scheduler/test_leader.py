@@ -326,7 +326,8 @@ class Cluster:
         """Declare a program, or change it."""
         name, *settings = words.split()
         fields = dict(setting for text in settings for setting in _settings(text))
-        tasks = {key: fields.pop(key) for key in list(fields) if key in Task.__struct_fields__}
+        own = [key for key in fields if key in Task.__struct_fields__ and key != "replicas"]
+        tasks = {key: fields.pop(key) for key in own}
         task = Task(command=(name,), **tasks)
         before = self._stored().programs.get(name)
         version = before.record.version + 1 if before is not None else 1
