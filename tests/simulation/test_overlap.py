@@ -293,6 +293,17 @@ def test_the_plan_suggests_start_first_which_costs_one_pause(make_site):
     assert site.observe()[0] == ["1", None, "2", "3"]
 
 
+def test_replicas_switch_one_after_the_other_and_migrate_once(make_site):
+    site = make_site("replicas = 3")
+    assert site.apply(2, app="crashes 1").code == 1
+    assert site.apply(3).code == 0
+    site.run(10.0)
+    assert set(site.hosts.answers) == {"1", "3"}
+    starts = [line for line in site.observe()[1] if line.startswith("start") and "db" not in line]
+    each_host = ["start app 3", "start worker 3"]
+    assert starts == ["start migrate 2", "start app 2", "start migrate 3", *each_host * 3]
+
+
 STEPS = ("", "start migrate 2", "start app 2", "end worker 1", "start worker 2", "end app 1")
 BAD = ({}, {}, {"app": "crashes 2"}, {"migrate": "crashes 2"}, {"migrate": "hangs 0"})
 BLAMED_THE_NEXT_RELEASE = 47, 133, 210

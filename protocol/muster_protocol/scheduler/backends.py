@@ -30,8 +30,8 @@ from muster_protocol.programs.routes import (
     routed_port,
     routed_ports,
 )
-from muster_protocol.scheduler.member_updates import interrupted
 from muster_protocol.programs.slots import absent_members
+from muster_protocol.scheduler.member_updates import interrupted
 from muster_protocol.scheduler.overview import InstanceView, RouteView
 from muster_protocol.scheduler.stored import InstanceKey, StoredPrograms
 from muster_protocol.scheduler.worker_sessions import WorkerSessions
@@ -149,7 +149,8 @@ def _serves(
     if state is None or not condition_of(program, state).is_up:
         return False
     if state.version < instance.allocation.version:  # the order has not reached the worker yet
-        replaced = interrupted(program, outdated_members(program, state) or ()) or replaced
+        outdated = outdated_members(program, state) or ()
+        replaced = interrupted(program, state.slot, outdated) or replaced
     for member in state.members:
         if member.name in replaced or member.is_outdated:
             return False

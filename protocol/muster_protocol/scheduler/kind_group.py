@@ -133,7 +133,8 @@ class ReplicatedGroup(Service):
         if state is None or any(instance in each for each in planned):
             return True
         is_starting = isinstance(decision.condition(instance), Starting) or state.awaits_members
-        is_failing = any(m.failures or m.phase is MemberPhase.FAILED for m in state.members)
+        members = *state.members, *state.candidates
+        is_failing = any(m.failures or m.phase is MemberPhase.FAILED for m in members)
         is_late = state.age_s - state.updated_s > deadline_s(self.program)
         return is_starting and not (is_failing or is_late)
 

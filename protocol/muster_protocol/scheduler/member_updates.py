@@ -15,6 +15,7 @@ from muster_protocol.programs.members import outdated_members
 from muster_protocol.programs.overlap import overlaps
 from muster_protocol.programs.records import Program, Update, record_bytes, update_key
 from muster_protocol.programs.side_members import side_members
+from muster_protocol.programs.slots import absent_members
 from muster_protocol.scheduler.changes import PlannedChange
 from muster_protocol.scheduler.decision import Decision
 from muster_protocol.scheduler.stored import InstanceKey, StoredPrograms
@@ -44,11 +45,13 @@ def update_of(decision: Decision, instance: InstanceKey, program: Program) -> Me
     put = Put(update_key(*instance), record_bytes(update), earlier.revision if earlier else 0)
     signal = decision.signal("cluster.group.updated", instance, entry.record, members=list(members))
     change = PlannedChange(put, (signal,) if members else ())
-    return MemberUpdate(interrupted(program, members), change)
+    return MemberUpdate(interrupted(program, state.slot, members), change)
 
 
-def interrupted(program: Program, replaced: tuple[str, ...]) -> tuple[str, ...]:
-    """Those of the replaced members whose clients have to wait."""
+def interrupted(program: Program, slot: str, replaced: tuple[str, ...]) -> tuple[str, ...]:
+    """Those of the replaced members whose clients have to wait, or to go elsewhere."""
+    if not set(replaced).isdisjoint(absent_members(program, slot)):
+        return replaced  # one was scaled down
     return () if overlaps(program.task, replaced, side_members(program)) else replaced
 
 

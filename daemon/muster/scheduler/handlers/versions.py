@@ -152,7 +152,7 @@ class Versions:
 
     def needs_snapshot(self, after: Program) -> bool:
         """Whether this declaration would start gated, so that a rollback can restore its volume."""
-        good = self.rollout and (self.rollout.serving or self.rollout.good)
+        good = (self.rollout.serving or self.rollout.good) if self.rollout else None
         if good is None or not (after.data and after.on_failure == "rollback"):
             return False
         return self.has_good_version and not rollouts.would_overlap(good, after)

@@ -178,14 +178,18 @@ class Overlap:
             return []
         changed = differing(before.digests.members, run.digests.members)
         current = self._group.current
-        needed = [name for name in started_names(before.task) if name not in before.digests.side]
+        running = started_names(before.task)
+        kept = [
+            name for name in self._holders if name in running and name in started_names(run.task)
+        ]
+        needed = [name for name in running if name not in before.digests.side]
         has_started = all(
             name in current and current[name].lets_next_start and not current[name].is_outdated
-            for name in (*needed, *self._holders)
+            for name in (*needed, *kept)
         )
         if not (has_started and overlaps(run.task, changed, run.digests.side)):
             return []
-        servers = [name for name in self._holders if name in changed]
+        servers = [name for name in kept if name in changed]
         if servers and not any(current[name].is_up for name in servers):
             return []
         return [name for name in migrations_of(run.task) if name in changed] + servers
