@@ -6,9 +6,9 @@ INGRESS = f"{NETWORK}.80"
 WORKER = f"--worker --allow-address {INGRESS}/24 --allow-data /srv --allow-pushed-image '*'"
 
 
-def cluster_and_laptop(lab, system):
+def cluster_and_laptop(lab, system, package=True):
     """On the laptop, `. /root/login` gives a shell the role `deploy`."""
-    machines = lab.booted(["n1", "n2", "n3", "laptop"], system=system)
+    machines = lab.booted(["n1", "n2", "n3", "laptop"], system=system, package=package)
     laptop = machines.named("laptop")
     cluster = machines.without(laptop)
     cluster.form(WORKER)

@@ -1,0 +1,11 @@
+SECRET_KEY = "test"
+ALLOWED_HOSTS = ["*"]
+INSTALLED_APPS = ["shop"]
+ROOT_URLCONF = "shop.urls"
+MEDIA_ROOT = "/uploads"
+TIME_ZONE = "Etc/UTC"
+USE_I18N = False
+LOGGING_CONFIG = None  # errors go to stderr
+DEFAULT_AUTO_FIELD = "django.db.models.AutoField"
+SERVER = {"HOST": "db", "NAME": "postgres", "USER": "postgres", "CONN_MAX_AGE": 600}
+DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", **SERVER}}
