@@ -1,8 +1,8 @@
 """A release with `start-first` costs visitors nothing, and they never see a bad one.
 
 A laptop releases Django with PostgreSQL, uploads, a worker and a cron job to three booted hosts.
-Each release has a new image and a new migration. Visitors outside the hosts read and write through
-the ingress, both directly and through the project's own nginx.
+Each release has a new migration, and some a new image. Visitors outside the hosts read and write
+through the ingress, both directly and through the project's own nginx.
 """
 
 import contextlib
@@ -43,8 +43,11 @@ def assert_unnoticed(ledger, *releases):
     database nor the group has restarted."""
     assert not ledger.failed()
     for service in VISITORS:
-        seen = itertools.groupby(each.answer["release"] for each in ledger.of(service))
-        assert tuple(release for release, _ in seen) == releases
+        seen = [x for x, _ in itertools.groupby(x.answer["release"] for x in ledger.of(service))]
+        if service == "GET direct.test":  # the ingress keeps its connections for reads alive
+            assert list(dict.fromkeys(seen)) == list(dict.fromkeys(releases))
+        else:
+            assert seen == list(releases), service
     assert len({each.answer["started"] for each in ledger}) == 1
 
 
@@ -97,8 +100,8 @@ def test_releases_with_migrations_fail_no_request(shop):
         old = shop.settle(calm)
         until(lambda: len(calm) > shop.lab.size(100, 1200), "the visitors are stuck")
     with shop.visited() as ledger:
-        for _ in range(count):
-            shop.deploy()
+        for number in range(count):
+            shop.deploy(builds=number % 4 == 0)
         assert shop.settle(ledger) == shop.release
     assert_unnoticed(calm, old)
     assert_unnoticed(ledger, old, *range(shop.release - count + 1, shop.release + 1))
@@ -230,7 +233,9 @@ def test_a_second_release_wins(shop, step):
         with release_at(shop, ledger, step) as first:
             version = shop.program()["rollout"]["number"]
             second = shop.begin()
-            until(lambda: shop.program()["rollout"]["number"] > version, "the release is not declared")
+            until(
+                lambda: shop.program()["rollout"]["number"] > version, "the release is not declared"
+            )
             time.sleep(5)  # a second migration that did not wait would start meanwhile
         assert second.result()[0] == 0, second.result()
         first.result()

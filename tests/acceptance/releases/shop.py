@@ -24,7 +24,7 @@ DIRECTORY = "/root/shop"
 NAMES = ("direct.test", "nginx.test")
 MEMBERS = ["db", "migrate", "nginx", "web", "worker"]
 VISITORS = [f"{method} {name}" for name in NAMES for method in ("GET", "POST")]
-INTERVAL_S = 0.15
+INTERVAL_S = 0.13
 """Four visitors with this pause send a little more than 20 requests a second."""
 
 START_FIRST = {"start-first": True, "health": "http://127.0.0.1:8000/up"}
@@ -45,12 +45,10 @@ class Migration(migrations.Migration):
         migrations.AddField("order", "added_{release}", models.IntegerField(null=True)),
     ]
 """
-INVENTORY = """
-podman ps --all --external --format container
-podman network ls --format 'network {{.Name}}'
-find /run/netns -type f -printf 'namespace\\n' 2>/dev/null
-nft list tables
-"""
+INVENTORY = (
+    "podman ps --all --external --format container; podman network ls --format 'network {{.Name}}';"
+    r"find /run/netns -type f -printf 'namespace\n' 2>/dev/null; nft list tables"
+)
 
 
 class Shop:
@@ -65,7 +63,7 @@ class Shop:
             (lab.shared / folder).mkdir()
         self.cluster.run(f"muster ingress enable --address {INGRESS}/24 --internal '*'")
         self._check_out()
-        self.deploy()
+        self.deploy(builds=True)
         root = self.cluster.run("muster ingress ca")
         self.sites = {x: Website(INGRESS, name=x, authority=root, timeout_s=150) for x in NAMES}
         for site in self.sites.values():
@@ -76,6 +74,7 @@ class Shop:
     def _check_out(self):
         top = self.laptop.path(DIRECTORY)
         shutil.copytree(Path(__file__).with_name("source"), top)
+        shutil.copytree(top / "migrations", self.lab.shared / "migrations_0")
         for package in (gunicorn, h11, wsproto):  # Debian's gunicorn abandons idle connections
             shutil.copytree(package.__path__[0], top / "packages" / package.__name__)
         images.load([self.laptop], images.POSTGRES)
@@ -87,23 +86,24 @@ class Shop:
 
     # --- the developer --------------------------------------------------------------------------
 
-    def begin(self, defect="", **group):
-        """Write the next release, and start its command. Returns the future of `Host.attempt`."""
+    def begin(self, defect="", *, builds=False, **group):
+        """Write the next release, and start its command. Returns the future of `Host.attempt`.
+        `builds`: it has a new image. `group`: options under the top-level `x-muster`."""
         previous, self.release = self.release, self.release + 1
-        options = {"services": {"web": {"x-muster": self.web}}, "x-muster": group}
+        folder = self.lab.shared / f"migrations_{self.release}"
+        shutil.copytree(folder.with_name(f"migrations_{previous}"), folder)
         migration = MIGRATION.format(previous=previous, release=self.release)
-        for name, text in {
-            "options.yaml": json.dumps(options),
-            "shop/release.py": f"RELEASE = {self.release}\nDEFECT = {defect!r}\n",
-            f"shop/migrations/m{self.release}.py": migration,
-        }.items():
-            self.laptop.write(f"{DIRECTORY}/{name}", text)
-        apply = "muster apply compose.yaml options.yaml --build --yes"
+        (folder / f"m{self.release}.py").write_text(migration)
+        options = {"services": {"web": {"x-muster": self.web}}, "x-muster": group}
+        self.laptop.write(f"{DIRECTORY}/options.yaml", json.dumps(options))
+        self.laptop.write(f"{DIRECTORY}/.env", f"RELEASE={self.release}\nDEFECT={defect}\n")
+        self.laptop.write(f"{DIRECTORY}/shop/build.txt", str(self.release))
+        apply = f"muster apply compose.yaml options.yaml --yes {'--build' * builds}"
         command = f". /root/login; cd {DIRECTORY}; echo $$ >/root/apply.pid; exec {apply}"
         return self._pool.submit(self.laptop.attempt, command)
 
-    def deploy(self, defect="", code=0, **group):
-        ended_with, output = self.begin(defect, **group).result()
+    def deploy(self, defect="", code=0, **options):
+        ended_with, output = self.begin(defect, **options).result()
         assert ended_with == code, output
         return output
 
@@ -130,15 +130,13 @@ class Shop:
     # --- the visitors ---------------------------------------------------------------------------
 
     @contextlib.contextmanager
-    def visited(self, threads=1):
+    def visited(self):
         """Visitors read and write under both names. Yields their ledger."""
         ledger = Ledger()
         with contextlib.ExitStack() as stack:
             for service in VISITORS:
                 send = self._sender(*service.split())
-                stack.enter_context(
-                    Visitor(send, service, ledger, interval_s=INTERVAL_S, threads=threads)
-                )
+                stack.enter_context(Visitor(send, service, ledger, interval_s=INTERVAL_S))
             self.await_answers(ledger)
             yield ledger
             self.await_answers(ledger)

@@ -1,4 +1,4 @@
 FROM localhost/django:3
-ENV DJANGO_SETTINGS_MODULE=shop.settings PYTHONPATH=/app PYTHONUNBUFFERED=1
+ENV DJANGO_SETTINGS_MODULE=shop.settings PYTHONPATH=/app:/shared PYTHONUNBUFFERED=1
 COPY packages /app
 COPY shop /app/shop

@@ -1,6 +1,7 @@
 name: shop
 x-app: &app
   build: .
+  environment: { RELEASE: "${RELEASE}", DEFECT: "${DEFECT}" }
   volumes: ["uploads:/uploads"]
   stop_grace_period: 3m
   x-muster: { volume: ["/shared:/shared"] }

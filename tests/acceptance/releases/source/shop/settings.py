@@ -1,6 +1,9 @@
+from shop.release import RELEASE
+
 SECRET_KEY = "test"
 ALLOWED_HOSTS = ["*"]
 INSTALLED_APPS = ["shop"]
+MIGRATION_MODULES = {"shop": f"migrations_{RELEASE}"}
 ROOT_URLCONF = "shop.urls"
 MEDIA_ROOT = "/uploads"
 TIME_ZONE = "Etc/UTC"
