@@ -46,8 +46,9 @@ class Migration(migrations.Migration):
     ]
 """
 INVENTORY = (
-    "podman ps --all --external --format container; podman network ls --format 'network {{.Name}}';"
-    r"find /run/netns -type f -printf 'namespace\n' 2>/dev/null; nft list tables"
+    "podman ps --all --external --format container; nft list tables;"
+    "podman network ls --format 'network {{.Name}}' | cut -d- -f1;"  # the rest has the epoch
+    r"find /run/netns -type f -printf 'namespace\n' 2>/dev/null || true"
 )
 
 
