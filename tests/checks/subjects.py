@@ -107,7 +107,7 @@ ON_HOSTS: Final = {
     "acceptance-postgres_hosts": OnHosts(6),
     "acceptance-postgres_operations": OnHosts(6),
     "acceptance-project": OnHosts(4, "compose"),
-    "acceptance-releases": OnHosts(6, "worker"),
+    "acceptance-releases": OnHosts(6, "programs scheduler"),
     "acceptance-remote": OnHosts(1.5, "access api client"),
     "acceptance-replicas": OnHosts(3.5, "compose scheduler"),
     "acceptance-rollouts": OnHosts(3, "programs scheduler"),
