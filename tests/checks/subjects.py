@@ -47,7 +47,7 @@ SUBJECTS: Final = {
     "scheduler": """deployments failover* fencing gpus_swarm groups image_digests jobs keeper*
         maintenance member_updates names placement* ports programs* resolvers rollback_note
         rollouts* spread_* verdicts clones group_rollouts schedules volume_starts
-        group_replicas overlap""",
+        group_replicas overlap*""",
     "shared": "banlist shared_*",
     "signals": "built_in_signals router_* signal_words",
     "simulator": "*_swarm regressions simulate",

@@ -6,119 +6,10 @@ import random
 
 import pytest
 
-from testkit import deployments
-from testkit.overlap_hosts import OverlapHosts
+from testkit import overlap_site
+from testkit.overlap_site import BAD, FILE, ROLLBACK, VOLUME
 
-VOLUME = 'data = "/srv/web"\n'
-ROLLBACK = 'on-failure = "rollback"\n'
-FILE = """
-[web]
-network = "private"
-healthy-within = "20s"
-{head}
-[[web.members]]
-name = "db"
-image = "localhost/db"
-command = "x {db}"
-[[web.members]]
-name = "migrate"
-image = "localhost/app"
-command = "x {migrate}"
-migration = true
-[[web.members]]
-name = "app"
-image = "localhost/app"
-command = "x {app}"
-health = "127.0.0.1:80"
-restart = "alone"
-stop-after = "1m"
-start-first = {first}
-[[web.members]]
-name = "nginx"
-image = "localhost/nginx"
-command = "x 0 good 0"
-route = "web.test:80"
-[[web.members]]
-name = "worker"
-image = "localhost/app"
-command = "x {worker}"
-restart = "alone"
-[[web.members]]
-name = "nightly"
-image = "localhost/app"
-command = "x {tag} good 1"
-cron = "@yearly"
-zone = "UTC"
-"""
-
-
-class Site(deployments.Deployments):
-    def __init__(self, monkeypatch, directory, head="", seed=1, first="true"):
-        monkeypatch.setattr(deployments, "LedgerHosts", OverlapHosts)
-        super().__init__(monkeypatch, seed=seed)
-        self.file = directory / "web.toml"
-        self.settings = {"head": head, "first": first, "db": "0 good 0"}
-        done = self.apply(1)
-        assert done.code == 0, done
-        self.observe()
-
-    def write(self, tag, **behaviours):
-        """`behaviours`: such as app="crashes 2"."""
-        members = {"migrate": "good 2", "app": "good 2", "worker": "good 0"} | behaviours
-        commands = {name: f"{tag} {each}" for name, each in members.items()}
-        self.file.write_text(FILE.format(tag=tag, **self.settings, **commands))
-
-    def apply(self, tag, *, at_step=lambda _: None, **behaviours):
-        self.write(tag, **behaviours)
-        return self.muster("apply", "--yes", str(self.file), at_step=at_step)
-
-    def plan(self, tag):
-        self.write(tag)
-        return self.muster("apply", "--dry-run", str(self.file)).out
-
-    def begin(self, tag, until, **behaviours):
-        """Declare a release, whose command dies. Returns when the ledger has the line `until`."""
-        self.write(tag, **behaviours)
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr("muster.scheduler.commands.apply._wait", lambda *_: 0)
-            assert self.muster("apply", "--yes", str(self.file)).code == 0
-        heap = self.hosts.heap
-        heap.run_until(heap.now + 120.0, lambda: not until or until in self.hosts.ledger)
-        assert not until or until in self.hosts.ledger
-
-    def observe(self):
-        """The answers that the visitor has got since the last call, and the lines of the ledger."""
-        answers, ledger = self.hosts.answers, self.hosts.ledger
-        self.hosts.answers, self.hosts.ledger = [], []
-        changes = zip(answers, [0, *answers], strict=False)
-        return [answer for answer, before in changes if answer != before], ledger
-
-    def assert_only(self, tag):
-        self.run(30.0)
-        assert self.hosts.containers() == [f"app {tag}", "db 0", "nginx 0", f"worker {tag}"]
-        assert self.hosts.answers[-1] == str(tag)
-        assert self.ask("programs.list").programs[0].verdict in ("up", "rolled-back")
-
-    def home(self):
-        (instance,) = self.hosts.instances.values()
-        return instance.host
-
-    def epoch(self):
-        (epoch,) = self.hosts.instances
-        return epoch
-
-
-@pytest.fixture
-def make_site(monkeypatch, tmp_path):
-    sites = []
-
-    def make(*args, **options):
-        sites.append(Site(monkeypatch, tmp_path, *args, **options))
-        return sites[-1]
-
-    yield make
-    for site in sites:
-        site.hosts.loop.close()
+make_site = pytest.fixture(overlap_site.make_site)
 
 
 def test_a_release_migrates_switches_and_then_replaces_the_worker(make_site):
@@ -164,74 +55,9 @@ def test_a_failure_after_the_switch_follows_on_failure_and_keeps_the_data(make_s
     assert site.epoch() == epoch
 
 
-def test_after_a_rollback_the_old_migration_cannot_block_a_failover(make_site, monkeypatch):
-    site = make_site(VOLUME)
-    assert site.apply(2).code == 0
-    assert site.muster("rollback", "web", "--yes").code == 0
-    answers, ledger = site.observe()
-    assert answers == ["1", "2", "1"]
-    assert "start migrate 1" not in ledger
-    site.hosts.rejecting = "1"
-    site.settings["db"] = "0 good 0.1"  # a release with the same migration
-    assert site.apply(1).code == 0
-    site.hosts.reboot(site.home(), 200.0)
-    site.run(30.0)
-    site.assert_only(1)
-    assert "end migrate 1" in site.observe()[1]
-    assert site.muster("restart", "web/migrate").code == 1
-
-
-@pytest.mark.parametrize("first_worker", ["good 0", "crashes 1"])
-def test_a_bad_release_returns_to_the_version_that_serves_even_without_a_verdict(
-    make_site, first_worker
-):
-    site = make_site(VOLUME)
-    site.begin(2, "start worker 2", worker=first_worker)
-    site.run(2.0 if first_worker == "good 0" else 100.0)
-    assert site.apply(3, app="crashes 1").code == 1
-    site.run(60.0)
-    assert site.observe()[0] == ["1", "2"]
-
-
-def test_a_hung_migration_ends_although_no_version_has_passed_with_these_data(make_site):
-    site = make_site(VOLUME)
-    site.settings["db"] = "0 good 1"
-    assert site.apply(2, worker="crashes 1").code == 1
-    site.observe()
-    assert site.apply(3, migrate="good 60").code == 1
-    site.run(100.0)
-    answers, ledger = site.observe()
-    assert (answers, "cut migrate 3" in ledger) == (["2"], True)
-    assert site.ask("programs.history", name="web").previous == 1
-
-
-def test_a_rollback_does_not_wait_for_the_open_requests_of_the_good_version(make_site):
-    site = make_site(VOLUME)
-    site.hosts.drain_s = 55.0
-    assert site.apply(2).code == site.muster("rollback", "web", "--yes").code == 0
-    assert site.hosts.containers()[:3] == ["app 1", "app 1", "app 2"]
-    assert site.apply(3).code == 0
-    site.hosts.drain_s = 0.0
-    site.run(60.0)
-    site.assert_only(3)
-    assert site.observe()[0] == ["1", "2", "1", "3"]
-
-
-def test_a_migration_with_a_new_secret_runs_after_a_rollback(make_site, monkeypatch, tmp_path):
-    (tmp_path / "url").write_text("a database")
-    with_secret = FILE.replace("migration = true", 'migration = true\nsecret = "url=url"')
-    monkeypatch.setitem(globals(), "FILE", with_secret)
-    site = make_site(VOLUME)
-    assert site.apply(2, app="crashes 1").code == 1
-    (tmp_path / "url").write_text("an empty database")
-    assert site.apply(1).code == 0
-    assert "start migrate 1" in site.observe()[1]
-
-
 @pytest.mark.parametrize("restart", ["alone", "group"])
-def test_an_old_member_that_crashes_restarts_with_its_own_version(make_site, monkeypatch, restart):
-    monkeypatch.setitem(globals(), "FILE", FILE.replace('"alone"', f'"{restart}"', 1))
-    site = make_site()
+def test_an_old_member_that_crashes_restarts_with_its_own_version(make_site, restart):
+    site = make_site(template=FILE.replace('"alone"', f'"{restart}"', 1))
     site.begin(2, "start migrate 2", migrate="good 15")
     (instance,) = site.hosts.instances.values()
     (old,) = (each for each in instance.containers if each.member.name == "app")
@@ -305,7 +131,6 @@ def test_replicas_switch_one_after_the_other_and_migrate_once(make_site):
 
 
 STEPS = ("", "start migrate 2", "start app 2", "end worker 1", "start worker 2", "end app 1")
-BAD = ({}, {}, {"app": "crashes 2"}, {"migrate": "crashes 2"}, {"migrate": "hangs 0"})
 BLAMED_THE_NEXT_RELEASE = 47, 133, 210
 
 

@@ -138,6 +138,8 @@ class OverlapHosts(deployments.LedgerHosts):
     drain_s = 0.5
     rejecting = ""
     """The migration with this tag fails from now on, because the schema is newer."""
+    crashing = ""
+    """The application with this tag crashes whenever it starts from now on."""
 
     def __init__(self, seed):
         self.loop = Lockstep(seed)
@@ -209,7 +211,7 @@ class OverlapHosts(deployments.LedgerHosts):
         if member.run.task.is_migration:
             assert not any(each.startswith(f"{member.name} ") for each in self.containers())
         container = Container(member, lambda: self.drain_s if member.role is Role.OLD else STEP_S)
-        if member.run.task.is_migration and container.tag == self.rejecting:
+        if container.tag == {"migrate": self.rejecting, "app": self.crashing}.get(member.name):
             container.behaviour = "crashes"
         self.ledger.append(f"start {member.name} {container.tag}")
         instance.containers.append(container)

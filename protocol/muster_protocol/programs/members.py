@@ -147,8 +147,13 @@ def restarted(name: str, program: Program, *, member: str) -> Program:
         raise UsageError(f"{member} starts only with its whole group: muster restart {name}")
     if not program.is_wanted:
         raise Refused("conflict", f"{name} is stopped: muster start {name}")
-    is_returned = program.is_returned and not task.is_migration  # the user wants it to run
-    return replace(with_restarts(program, [member]), is_returned=is_returned)
+    if task.is_migration and program.is_returned:
+        raise Refused(
+            "conflict",
+            f"{name} was rolled back, so {member} may be older than the data: it runs again with "
+            f"the next release that changes it, or with muster restart {name}",
+        )
+    return with_restarts(program, [member])
 
 
 def with_restarts(program: Program, members: Collection[str]) -> Program:

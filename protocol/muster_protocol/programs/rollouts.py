@@ -120,7 +120,8 @@ class Rollout(Record, frozen=True, kw_only=True):
     """With `start-first`: an instance has served with this version."""
     serving: Program | None = None
     """With `start-first`: this declaration, once all instances serve with it, until it has passed.
-    The next one overlaps with it, and so has to return to it, even if a side member was ill."""
+    The next one overlaps with it, and so has to return to it, even if a side member was ill. A
+    rollback to the good version keeps it until its own switch."""
 
     @property
     def overlaps(self) -> bool:
@@ -226,8 +227,8 @@ def current(
 def _of_new_version(
     before: Rollout, program: Program, allocations: Collection[Allocation], cluster: str
 ) -> Rollout:
-    if before.serving and not (before.good and has_same_code(before.good, program)):
-        before = replace(before, good=before.serving, good_versions=(before.version,))
+    if not (before.good and has_same_code(before.good, program)):
+        before = based_on_serving(before)
     good = before.good
     if not all(has_good_data(before, allocation, cluster) for allocation in allocations):
         good = None
@@ -251,7 +252,27 @@ def _of_new_version(
         verdicts=before.verdicts,
         outdated=before.outdated,
         overlapping=tuple(overlapping),
+        serving=before.serving,
     )
+
+
+def based_on_serving(rollout: Rollout) -> Rollout:
+    """With `serving` as its good version, if it has one."""
+    serving = rollout.serving
+    if serving is None:
+        return rollout
+    return replace(
+        rollout,
+        good=serving,
+        good_versions=(serving.version,),
+        is_new=serving.version != rollout.version,
+        serving=None,
+    )
+
+
+def may_return_to(earlier: Program, program: Program) -> bool:
+    """Whether the leader may declare this good version again by itself, if `program` fails."""
+    return program.on_failure == "rollback" or would_overlap(earlier, program)
 
 
 def would_overlap(before: Program, after: Program) -> bool:

@@ -168,6 +168,8 @@ class Trials:
     def _fail(self, trial: Trial, failure: Failure) -> PlannedChange:
         """Store a failure, with the rollback if the program wants one. An agent that did not load
         has done nothing, so it is always rolled back, as is a version that has got no traffic."""
+        if trial.rollout.awaits_switch:
+            trial.rollout = rollouts.based_on_serving(trial.rollout)
         rollout = trial.rollout
         good = rollout.good
         did_not_load = trial.program.task.agent and code_of(failure.reason) in FAILED_LOADS
@@ -238,7 +240,7 @@ class Trial:
         self.program = decision.stored.programs[name].record
         self.instances = [(name, slot) for slot in decision.slots(name, self.program)]
         if rollout.is_open and starting_first(self.program.task):
-            switched = list(map(self._has_switched, self.instances))
+            switched = list(map(self._has_switched, self._placed()))
             if any(switched):
                 serving = self.program if all(switched) else rollout.serving
                 self.rollout = replace(rollout, has_switched=True, serving=serving)
@@ -256,8 +258,11 @@ class Trial:
 
     def has_passed(self) -> bool:
         """Whether all instances are healthy, besides those for which no host is left."""
-        placed = [instance for instance in self.instances if not self._has_no_host(instance)]
+        placed = self._placed()
         return bool(placed) and all(map(self._is_healthy, placed))
+
+    def _placed(self) -> list[InstanceKey]:
+        return [instance for instance in self.instances if not self._has_no_host(instance)]
 
     def _has_no_host(self, instance: InstanceKey) -> bool:
         decision = self.decision

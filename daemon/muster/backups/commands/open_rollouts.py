@@ -15,6 +15,7 @@ import msgspec
 from muster.scheduler.commands.program_views import UNFINISHED, way_back
 from muster.store.commands.contents import unfinished_rollouts
 from muster_protocol.programs import rollouts
+from muster_protocol.programs.members import returning
 from muster_protocol.programs.routes import with_lists_of
 from muster_protocol.programs.workloads import is_agent
 from muster_protocol.scheduler.stored import StoredReader
@@ -56,7 +57,9 @@ def open_rollouts(state: Registry, manifest: Manifest) -> dict[str, OpenRollout]
         ]
         program = stored.programs[name].record
         reason = _why_it_stays(name, program, rollout, allocations, manifest)
-        good = with_lists_of(program, rollout.good) if rollout.good and not reason else None
+        good = None
+        if rollout.good and not reason:
+            good = returning(program, with_lists_of(program, rollout.good))
         how = "had failed" if rollout.state == "failed" else "was on trial"
         outcome = f"version {good.number} comes back" if good else f"it stays, because {reason}"
         found[name] = OpenRollout(good, f"{name}: version {rollout.number} {how}; {outcome}")

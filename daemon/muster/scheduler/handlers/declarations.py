@@ -488,7 +488,9 @@ class DeclarationHandlers(LeaderHandlers):
             has_new_files = target.secrets_id != program.secrets_id
             is_job = target.task.once and not target.has_schedule
             after = self._changed(versions, program, target, has_new_files, restart=is_job)
-            after = members.returning(program, after) if target.number < program.number else after
+            has_migrated = history.is_good(versions.history[target.number], versions.rollout)
+            if has_migrated and target.number < program.number:
+                after = members.returning(program, after)
             self._audit.command(caller, "rollback", {"program": name, "to": target.number})
             if program.task.agent != after.task.agent:
                 await agents.retain(records, name, program, is_withdrawn=True)

@@ -6,7 +6,7 @@ from muster.scheduler.handlers.versions import Versions
 from muster.store.handlers.stored_records import StoredRecords
 from muster_protocol.programs import routes
 from muster_protocol.programs.records import DECODERS, PROGRAMS, ROLLOUTS, Program
-from muster_protocol.programs.rollouts import ROLLOUT_RECORDS
+from muster_protocol.programs.rollouts import ROLLOUT_RECORDS, may_return_to
 
 
 async def claimed(
@@ -39,7 +39,7 @@ async def _claimants(records: StoredRecords) -> list[tuple[str, Program]]:
     found = list(programs.items())
     for entry in await records.list_prefix(ROLLOUTS):
         name = entry.key.removeprefix(ROLLOUTS)
-        may_return = name in programs and programs[name].on_failure == "rollback"
-        if may_return and (good := ROLLOUT_RECORDS.decode(entry.value).good):
-            found.append((name, good))
+        rollout = ROLLOUT_RECORDS.decode(entry.value)
+        earlier = filter(None, (rollout.good, rollout.serving)) if name in programs else ()
+        found += ((name, each) for each in earlier if may_return_to(each, programs[name]))
     return found

@@ -150,9 +150,14 @@ class Versions:
             for allocation in self.allocations
         )
 
+    @property
+    def _next_good(self) -> Program | None:
+        """The good version in the rollout of a declaration that comes now."""
+        return rollouts.based_on_serving(self.rollout).good if self.rollout else None
+
     def needs_snapshot(self, after: Program) -> bool:
         """Whether this declaration would start gated, so that a rollback can restore its volume."""
-        good = (self.rollout.serving or self.rollout.good) if self.rollout else None
+        good = self._next_good
         if good is None or not (after.data and after.on_failure == "rollback"):
             return False
         return self.has_good_version and not rollouts.would_overlap(good, after)
@@ -165,8 +170,8 @@ class Versions:
     async def fallbacks(self, after: Program) -> list[Program]:
         """The versions to which the leader may return by itself if `after` fails: the good one, and
         that of an agent which has run last."""
-        good = self.rollout.good if self.rollout is not None else None
-        found = [good] if good is not None and after.on_failure == "rollback" else []
+        good = self._next_good
+        found = [good] if good is not None and rollouts.may_return_to(good, after) else []
         has_run = after.task.agent is not None and self.allocations
         if has_run and (entry := await self._records.read(UNDO + self._name)):
             earlier: Program = DECODERS[PROGRAMS].decode(entry.value)

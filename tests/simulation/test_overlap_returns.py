@@ -1,0 +1,151 @@
+"""With `start-first`: the version to which a failure or a rollback returns, and its migration."""
+
+from __future__ import annotations
+
+import pytest
+
+from testkit import overlap_site
+from testkit.overlap_site import FILE, ROLLBACK, VOLUME
+
+make_site = pytest.fixture(overlap_site.make_site)
+
+
+def test_after_a_rollback_the_old_migration_cannot_block_a_failover(make_site):
+    site = make_site(VOLUME)
+    assert site.apply(2).code == 0
+    assert site.muster("rollback", "web", "--yes").code == 0
+    answers, ledger = site.observe()
+    assert answers == ["1", "2", "1"]
+    assert "start migrate 1" not in ledger
+    site.hosts.rejecting = "1"
+    site.settings["db"] = "0 good 0.1"  # a release with the same migration
+    assert site.apply(1).code == 0
+    site.hosts.reboot(site.home(), 200.0)
+    site.run(30.0)
+    site.assert_only(1)
+    assert "end migrate 1" in site.observe()[1]
+    assert "may be older than the data" in site.muster("restart", "web/migrate").stderr
+
+
+@pytest.mark.parametrize("first_worker", ["good 0", "crashes 1"])
+def test_a_bad_release_returns_to_the_version_that_serves_even_without_a_verdict(
+    make_site, first_worker
+):
+    site = make_site(VOLUME)
+    site.begin(2, "start worker 2", worker=first_worker)
+    site.run(2.0 if first_worker == "good 0" else 100.0)
+    assert site.apply(3, app="crashes 1").code == 1
+    site.run(60.0)
+    assert site.observe()[0] == ["1", "2"]
+
+
+def test_a_hung_migration_ends_although_no_version_has_passed_with_these_data(make_site):
+    site = make_site(VOLUME)
+    site.settings["db"] = "0 good 1"
+    assert site.apply(2, worker="crashes 1").code == 1
+    site.observe()
+    assert site.apply(3, migrate="good 60").code == 1
+    site.run(100.0)
+    answers, ledger = site.observe()
+    assert (answers, "cut migrate 3" in ledger) == (["2"], True)
+    assert site.ask("programs.history", name="web").previous == 1
+
+
+def test_a_rollback_does_not_wait_for_the_open_requests_of_the_good_version(make_site):
+    site = make_site(VOLUME)
+    site.hosts.drain_s = 55.0
+    assert site.apply(2).code == site.muster("rollback", "web", "--yes").code == 0
+    assert site.hosts.containers()[:3] == ["app 1", "app 1", "app 2"]
+    assert site.apply(3).code == 0
+    site.hosts.drain_s = 0.0
+    site.run(60.0)
+    site.assert_only(3)
+    assert site.observe()[0] == ["1", "2", "1", "3"]
+
+
+def test_a_migration_with_a_new_secret_runs_after_a_rollback(make_site, tmp_path):
+    (tmp_path / "url").write_text("a database")
+    with_secret = FILE.replace("migration = true", 'migration = true\nsecret = "url=url"')
+    site = make_site(VOLUME, template=with_secret)
+    assert site.apply(2, app="crashes 1").code == 1
+    (tmp_path / "url").write_text("an empty database")
+    assert site.apply(1).code == 0
+    assert "start migrate 1" in site.observe()[1]
+
+
+def test_a_dead_host_does_not_send_a_bad_release_back_two_versions(make_site):
+    site = make_site("replicas = 3")
+    hosts = site.hosts
+    node = hosts.stored().allocations["web", "2"].record.node
+    hosts.reboot(next(x for x in hosts.hosts if x.node == node), 10_000.0)
+    site.run(60.0)
+    site.begin(2, "start worker 2")
+    hosts.heap.run_until(hosts.heap.now + 60, lambda: hosts.containers().count("worker 2") == 2)
+    site.observe()
+    assert site.apply(3, app="crashes 1").code == 1
+    site.run(60.0)
+    assert site.observe()[0] == ["2"]
+
+
+@pytest.mark.parametrize("head", ["", ROLLBACK])
+def test_a_rollback_that_fails_returns_to_the_version_that_serves(make_site, head):
+    site = make_site(VOLUME + head)
+    site.begin(2, "start worker 2", worker="crashes 1")
+    site.hosts.crashing = "1"
+    site.run(30.0)
+    if not head:
+        done = site.muster("rollback", "web", "--yes")
+        assert (done.code, "rolled back to version 2" in done.stderr) == (1, True), done
+    site.run(200.0)
+    answers, ledger = site.observe()
+    assert (answers, ledger.count("start app 1")) == (["1", "2"], 1)
+    site.hosts.reboot(site.home(), 1000.0)
+    site.run(120.0)
+    assert site.hosts.answers[-1] == "2"
+
+
+@pytest.mark.parametrize("target", ["web/migrate", "web/app", "web"])
+def test_a_version_that_serves_after_a_failed_trial_can_restart(make_site, target):
+    site = make_site(VOLUME)
+    assert site.apply(2, worker="crashes 1").code == 1
+    site.observe()
+    assert site.muster("restart", target).code == 1  # the worker still crashes
+    assert f"start {target.partition('/')[2] or 'app'} 2" in site.observe()[1]
+    assert "app 1" not in site.hosts.containers()
+
+
+@pytest.mark.parametrize("is_reverted", [False, True])
+def test_a_rollback_to_a_version_whose_migration_has_failed_migrates(make_site, is_reverted):
+    site = make_site(VOLUME)
+    site.hosts.rejecting = "2"
+    assert site.apply(2).code == 1
+    if is_reverted:
+        assert site.apply(1, worker="good 0.5").code == 0
+    site.observe()
+    assert site.muster("rollback", "web", "--to", "2", "--yes").code == 1
+    assert site.observe() == (["1"], ["start migrate 2", "end migrate 2"])
+
+
+def test_a_name_stays_claimed_while_its_version_may_return(make_site, tmp_path):
+    site = make_site(template=FILE.replace('"web.test:80"', '["web.test:80", "a.test:80"]'))
+    site.template = FILE
+    site.begin(2, "start migrate 2", migrate="crashes 10")
+    other = tmp_path / "other.toml"
+    other.write_text('[other]\nimage = "localhost/x"\nroute = "a.test:80"\nstopped = true\n')
+    done = site.muster("apply", "--yes", str(other))
+    assert (done.code, "a.test" in done.stderr) == (2, True), done
+
+
+@pytest.mark.parametrize("is_switched", [False, True])
+def test_a_backup_from_the_middle_of_a_release_starts(make_site, is_switched):
+    site = make_site(VOLUME)
+    if is_switched:
+        assert site.apply(2, worker="crashes 1").code == 1
+    else:
+        site.begin(2, "start app 2", app="good 15")
+    site.options = ("--data",)
+    backup = site.back_up()
+    site.hosts.rejecting = "1"
+    site.restore(backup)
+    site.run(60.0)
+    assert site.hosts.answers[-1] in ({"2"} if is_switched else {"1", "2"})
