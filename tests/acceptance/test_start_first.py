@@ -117,7 +117,7 @@ def test_a_slow_download_gets_the_bytes_that_the_old_version_has_left_in_its_soc
     until(lambda: not leftovers(host), "a container or a network is left")
 
 
-def apply_group(host, version, *, check, script=SERVE, options="", code=0):
+def apply_group(host, version, *, check, script=SERVE, image=IMAGE, code=0):
     host.write(
         "/root/shop.toml",
         f'''
@@ -126,7 +126,7 @@ def apply_group(host, version, *, check, script=SERVE, options="", code=0):
         healthy-within = "20s"
         [[shop.members]]
         name = "app"
-        image = "{IMAGE}"
+        image = "{image}"
         command = ["sh", "-c", """{script}"""]
         env = {{ VERSION = "{version}", DRAIN = "15" }}
         file = ["page:/www/cgi-bin/page", "index.html:/www/index.html"]
@@ -135,10 +135,11 @@ def apply_group(host, version, *, check, script=SERVE, options="", code=0):
         port = {{ local = "127.0.0.1:8123:8000" }}
         health = "{check}"
         stop-after = "1m"
+        restart = "alone"
         start-first = true
         ''',
     )
-    return host.run(f"cd /root; muster apply shop.toml --yes {options}", code=code)
+    return host.run("cd /root; muster apply shop.toml --yes", code=code)
 
 
 def members(host):
@@ -172,5 +173,27 @@ def test_checks_and_commands_reach_the_version_that_they_name(host):
     until(lambda: "the holder of app" in host.run("muster logs shop"), "nobody misses the holder")
     with Visitor(lambda _: site.get("/cgi-bin/page").text.split()) as ledger:
         assert ledger.next_answer().answer[1] != epoch
+    host.run("muster rm shop")
+    until(lambda: not leftovers(host), "a container or a network is left")
+
+
+def test_an_old_member_that_crashes_keeps_its_image_although_the_tag_has_moved(host):
+    def release(build, script, code=0):
+        host.run(
+            f"podman create --name base {IMAGE} && "
+            f"podman commit --change 'ENV BUILD={build}' base localhost/own && podman rm base"
+        )
+        check = "http://127.0.0.1:8000/"
+        apply_group(host, build, check=check, script=script, image="localhost/own", code=code)
+
+    release(1, SERVE)
+    with ThreadPoolExecutor() as pool:
+        failing = pool.submit(release, 2, "trap exit TERM; sleep 600 & wait", code=1)
+        until(lambda: "app@candidate" in members(host), "no candidate starts")
+        host.run("muster exec shop/app -- kill 1")
+        failing.result()
+    until(lambda: host.run("muster logs shop/app").count("serves 1") > 1, "it does not restart")
+    until(lambda: members(host) == {"app": "running"}, "the old version does not come back")
+    assert "BUILD=1" in host.run("muster exec shop/app -- env").split()
     host.run("muster rm shop")
     until(lambda: not leftovers(host), "a container or a network is left")
