@@ -48,7 +48,9 @@ def test_a_failure_before_the_switch_changes_nothing(make_site, member, behaviou
 def test_a_failure_after_the_switch_follows_on_failure_and_keeps_the_data(make_site, head, last):
     site = make_site(VOLUME + head)
     epoch = site.epoch()
-    assert site.apply(2, worker="crashes 1").code == 1
+    done = site.apply(2, worker="crashes 1")
+    assert done.code == 1
+    assert ("the traffic has switched to this version" in done.stderr) == (last == 2)
     answers, ledger = site.observe()
     assert answers == ["1", "2", "1"][: 4 - last]
     assert "start migrate 1" not in ledger
@@ -93,30 +95,12 @@ def test_a_second_release_waits_for_the_migration_and_for_open_requests(make_sit
     assert ledger.index("end app 1") < ledger.index("start migrate 4")
 
 
-def test_the_restart_of_a_member_overlaps(make_site):
-    site = make_site(VOLUME + ROLLBACK)
-    assert site.muster("restart", "web/app").code == 0
-    assert site.observe() == (["1"], ["start app 1", "end app 1"])
-
-
-def test_a_release_that_changes_the_database_pauses_and_says_so(make_site):
-    site = make_site()
-    site.settings["db"] = "0 good 1"
-    done = site.apply(2)
-    assert done.code == 0
-    assert "visitors notice a pause, because the old version of db stops before" in done.out
-    assert site.observe()[0] == ["1", None, "2"]
-
-
-def test_the_plan_suggests_start_first_which_costs_one_pause(make_site):
-    site = make_site(VOLUME + ROLLBACK, first="false")
-    plan = site.plan(2)
-    assert "visitors notice a pause, because `on-failure rollback` stops the whole group" in plan
-    assert "a failure would roll the data back" in plan
-    assert "`start-first` on app would avoid the pause" in plan
-    site.settings["first"] = "true"
-    assert site.apply(2).code == site.apply(3).code == 0
-    assert site.observe()[0] == ["1", None, "2", "3"]
+def test_two_members_switch_together_or_not_at_all(make_site):
+    slow = 'command = "x {tag} good 9"\nhealth = "127.0.0.1:80"\nstart-first = true'
+    site = make_site(VOLUME, template=FILE.replace('command = "x 0 good 0"', slow))
+    assert site.apply(2, app="relapses 1").code == 1
+    assert site.apply(3).code == 0
+    assert site.observe()[0] == ["1", "3"]
 
 
 def test_replicas_switch_one_after_the_other_and_migrate_once(make_site):

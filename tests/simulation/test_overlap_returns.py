@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
+
 import pytest
+import trio
 
 from testkit import overlap_site
 from testkit.overlap_site import FILE, ROLLBACK, VOLUME
@@ -149,3 +152,109 @@ def test_a_backup_from_the_middle_of_a_release_starts(make_site, is_switched):
     site.restore(backup)
     site.run(60.0)
     assert site.hosts.answers[-1] in ({"2"} if is_switched else {"1", "2"})
+
+
+def declared(site):
+    return site.hosts.stored().programs["web"].record
+
+
+def test_a_bad_release_does_not_return_to_a_label_that_no_host_has(make_site):
+    site = make_site()
+    site.settings["head"] = 'label = "disk=typo"'
+    assert site.apply(1).code == 1
+    site.settings["head"] = ""
+    assert site.apply(2, app="crashes 1").code == 1
+    site.hosts.reboot(site.home(), 1000.0)
+    site.run(120.0)
+    assert (declared(site).labels, site.hosts.answers[-1]) == ({}, "1")
+
+
+def test_a_server_that_crashes_just_after_the_switch_fails_its_trial(make_site):
+    site = make_site(ROLLBACK)
+    assert site.apply(2, app="relapses 2").code == 1
+    site.assert_only(1)
+
+
+def test_a_restart_does_not_cancel_the_rollback_of_a_failing_version(make_site):
+    site = make_site(ROLLBACK)
+    site.begin(2, "start worker 2", worker="crashes 1")
+    site.run(5.0)
+    assert site.muster("restart", "web/worker").code == 1
+    site.assert_only(1)
+
+
+@pytest.mark.parametrize("head", ["", ROLLBACK])
+def test_a_fix_that_fails_does_not_bring_back_a_version_that_is_down(make_site, head):
+    site = make_site(head)
+    site.begin(2, "start worker 2", app="relapses 2")
+    site.hosts.crashing = "2"
+    site.run(8.0)
+    site.settings["head"] = ROLLBACK
+    assert site.apply(3, app="crashes 1").code == 1
+    site.assert_only(1)
+
+
+def test_a_bad_release_does_not_return_to_a_version_that_a_rollback_is_leaving(make_site):
+    site = make_site(ROLLBACK)
+    site.begin(2, "start worker 2", worker="crashes 1")
+    site.hosts.heap.run_until(site.hosts.heap.now + 60, lambda: declared(site).number == 1)
+    assert site.apply(3, migrate="crashes 1").code == 1
+    site.assert_only(1)
+
+
+def test_a_failed_migration_counts_in_a_release_with_a_new_volume(make_site):
+    site = make_site()
+    assert site.apply(2, app="crashes 1").code == 1
+    site.settings["head"] = VOLUME
+    site.hosts.rejecting = "1"
+    assert site.apply(1).code == 1
+
+
+@pytest.mark.parametrize("was_rolled_back", [False, True])
+def test_a_failed_migration_counts_in_a_release_with_a_new_artifact(
+    make_site, tmp_path, monkeypatch, was_rolled_back
+):
+    @contextlib.contextmanager
+    def uploaded(_context, name, blobs):
+        for blob in blobs:
+            trio.run(site.daemon.record_blob, name, blob.digest, blob.size)
+        yield
+
+    monkeypatch.setattr("muster.scheduler.commands.uploads.uploaded", uploaded)
+    site = make_site()
+    code = tmp_path / "code.py"
+    code.write_text("good")
+    site.settings["head"] = 'artifact = { code = "code.py" }'
+    assert site.apply(1).code == 0
+    if was_rolled_back:
+        assert site.apply(2, app="crashes 1").code == 1
+    code.write_text("with a migration that fails")
+    site.hosts.rejecting = "1"
+    assert site.apply(1).code == 1
+
+
+def test_the_history_keeps_the_last_healthy_version(make_site):
+    site = make_site()
+    for tag in range(2, 8):
+        assert site.apply(tag, worker="crashes 1").code == 1
+    assert site.ask("programs.history", name="web").previous == 1
+
+
+def test_a_return_reaches_the_failed_candidate_although_a_worker_is_ill(make_site):
+    site = make_site("replicas = 1")
+    site.settings["head"] = "replicas = 3"
+    assert site.apply(2, worker="crashes 1").code == 1
+    site.settings["head"] = "replicas = 1"
+    assert site.apply(3, app="hangs 0").code == 1
+    assert "app 3" not in site.hosts.containers()
+
+
+def test_a_hung_migration_ends_although_another_replica_has_an_ill_worker(make_site):
+    site = make_site("replicas = 1")
+    site.settings["head"] = "replicas = 3"
+    assert site.apply(2, worker="crashes 1").code == 1
+    site.begin(3, "start migrate 3", migrate="hangs 0")
+    node = site.hosts.stored().allocations["web", "2"].record.node
+    site.hosts.reboot(next(each for each in site.hosts.hosts if each.node == node), 5.0)
+    site.run(300.0)
+    assert "migrate 3" not in site.hosts.containers()

@@ -140,6 +140,8 @@ class OverlapHosts(deployments.LedgerHosts):
     """The migration with this tag fails from now on, because the schema is newer."""
     crashing = ""
     """The application with this tag crashes whenever it starts from now on."""
+    refusal = ""
+    """With this reason, the hosts refuse all versions from now on."""
 
     def __init__(self, seed):
         self.loop = Lockstep(seed)
@@ -229,6 +231,8 @@ class OverlapHosts(deployments.LedgerHosts):
         if isinstance(effect, exchange.ReplaceMembers):
             if instance is not None:
                 self.loop.call(instance.group.update, effect.run)
+        elif isinstance(effect, exchange.TryFit) and self.refusal:
+            self.heap.at(STEP_S, self._deliver, host, machine, effect.check.reply(self.refusal))
         elif isinstance(effect, exchange.AskToStop) and instance:
             self.loop.call(instance.group.ask_to_stop)
         elif isinstance(effect, exchange.Kill) and instance:

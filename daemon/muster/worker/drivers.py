@@ -360,7 +360,10 @@ class ContainerDriver(WorkloadDriver[Container]):
         containers = self.host.containers
         check = containers.health_of(task) or await check_of_oci_image(task, containers.lookups)
         if check is None and self.workload.starts_first:
-            raise CannotStart("its image has no HEALTHCHECK, and `start-first` needs a `health`")
+            raise CannotStart(
+                f"{task.name} needs a health check for `start-first`, and its image has no "
+                "HEALTHCHECK"
+            )
         return check
 
     async def _use_image_check(

@@ -76,7 +76,7 @@ def is_under_way(row: ProgramRow, instance: InstanceRow) -> bool:
         instance.state in ("starting", "stopping")
         or instance.is_leaving
         or (instance.state == "waiting" and not instance.note)
-        or code in (Code.UNRESPONSIVE, Code.AWAITS_MIGRATION, Code.AWAITS_RUN)
+        or code in (Code.UNRESPONSIVE, Code.AWAITS_MIGRATION, Code.AWAITS_RUN, Code.AWAITS_SWITCH)
         or (code is Code.NO_OTHER_HOST and is_database_address(row.program))
         or step_of(instance.reason) is not None
     )

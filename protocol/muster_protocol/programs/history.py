@@ -54,12 +54,14 @@ def with_current(history: History, program: Program) -> History:
 
 
 def surplus(history: History, program: Program, rollout: Rollout | None) -> list[int]:
-    """The declarations that make way for one more. The present one stays, and the good one.
-    Of several that were rolled back, the earlier ones go first: the retries of one bad release must
-    not push out the versions that have worked."""
+    """The declarations that make way for one more. The present one stays, the good one, and the
+    newest healthy one. Of several that were rolled back, the earlier ones go first: the retries of
+    one bad release must not push out the versions that have worked."""
     good = rollout.good if rollout is not None and rollout.good is not None else program
-    others = [number for number in sorted(history) if number not in (program.number, good.number)]
     verdicts = rollout.verdicts if rollout is not None else {}
+    healthy = [each for each in history if each in verdicts and verdicts[each].state == "healthy"]
+    kept = program.number, good.number, max(healthy, default=0)
+    others = [number for number in sorted(history) if number not in kept]
     undone = [each for each in others if each in verdicts and verdicts[each].state == "rolled-back"]
     others.sort(key=lambda number: number not in undone[:-1])
     return others[: max(0, len(history) + 1 - DECLARATIONS_MAX)]

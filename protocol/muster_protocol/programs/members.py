@@ -111,10 +111,12 @@ def differing(old: Mapping[str, bytes], new: Mapping[str, bytes]) -> tuple[str, 
 
 
 def has_same_migrations(before: Program, after: Program) -> bool:
-    """Whether both declarations have the same migrations, with the same secrets."""
+    """Whether both declarations have the same migrations, with the same secrets, artifacts and
+    volume."""
     both = (replace(each, member_restarts={}) for each in (before, after))
     old, new = ([digests_of(x).members[name] for name in migrations_of(x.task)] for x in both)
-    return old == new
+    one, other = before.task, after.task
+    return old == new and (one.artifacts, one.data) == (other.artifacts, other.data)
 
 
 def returning(program: Program, earlier: Program) -> Program:

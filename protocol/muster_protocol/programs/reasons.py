@@ -71,6 +71,7 @@ class Code(enum.StrEnum):
     NEXT_RUN_WAITS = "next-run-waits"
     AWAITS_RUN = "awaits-run"
     AWAITS_MIGRATION = "awaits-migration"
+    AWAITS_SWITCH = "awaits-switch"
     AWAITS_HEALTH = "awaits-health"
     UNHEALTHY = "unhealthy"
     MEMBER_RESTARTS = "member-restarts"

@@ -119,9 +119,9 @@ class Rollout(Record, frozen=True, kw_only=True):
     has_switched: bool = False
     """With `start-first`: an instance has served with this version."""
     serving: Program | None = None
-    """With `start-first`: this declaration, once all instances serve with it, until it has passed.
-    The next one overlaps with it, and so has to return to it, even if a side member was ill. A
-    rollback to the good version keeps it until its own switch."""
+    """With `start-first`: this declaration, while all instances serve with it, until it has passed.
+    The next release overlaps with it, and so has to return to it, even if a side member was ill. A
+    restart keeps it, and a rollback does so until its own switch."""
 
     @property
     def overlaps(self) -> bool:
@@ -227,8 +227,8 @@ def current(
 def _of_new_version(
     before: Rollout, program: Program, allocations: Collection[Allocation], cluster: str
 ) -> Rollout:
-    if not (before.good and has_same_code(before.good, program)):
-        before = based_on_serving(before)
+    if not any(each and has_same_code(each, program) for each in (before.good, before.serving)):
+        before = before_release(before)
     good = before.good
     if not all(has_good_data(before, allocation, cluster) for allocation in allocations):
         good = None
@@ -237,9 +237,6 @@ def _of_new_version(
     is_rollback = good is not None and before.number != program.number == good.number
     in_use = {allocation.version for allocation in allocations}
     good_versions = [each for each in before.good_versions if each in in_use] if good else []
-    overlapping = [each for each in before.overlapping if each in in_use] if good else []
-    if good is not None and would_overlap(good, program):
-        overlapping.append(program.version)
     return Rollout(
         version=program.version,
         number=program.number,
@@ -251,9 +248,22 @@ def _of_new_version(
         passed=before.passed,
         verdicts=before.verdicts,
         outdated=before.outdated,
-        overlapping=tuple(overlapping),
+        overlapping=_overlapping(before, good, program, in_use) if good else (),
+        has_switched=before.has_switched and _is_restart_on_trial(before, program),
         serving=before.serving,
     )
+
+
+def _overlapping(
+    before: Rollout, good: Program, program: Program, in_use: Collection[int]
+) -> tuple[int, ...]:
+    kept = tuple(each for each in before.overlapping if each in in_use)
+    goes_on = before.overlaps and _is_restart_on_trial(before, program)
+    return (*kept, program.version) if goes_on or would_overlap(good, program) else kept
+
+
+def _is_restart_on_trial(before: Rollout, program: Program) -> bool:
+    return before.is_open and before.number == program.number
 
 
 def based_on_serving(rollout: Rollout) -> Rollout:
@@ -261,13 +271,14 @@ def based_on_serving(rollout: Rollout) -> Rollout:
     serving = rollout.serving
     if serving is None:
         return rollout
-    return replace(
-        rollout,
-        good=serving,
-        good_versions=(serving.version,),
-        is_new=serving.version != rollout.version,
-        serving=None,
-    )
+    return replace(rollout, good=serving, good_versions=(serving.version,), serving=None)
+
+
+def before_release(rollout: Rollout) -> Rollout:
+    """With the good version to which a release of other code may return. That is `serving`, unless
+    a rollback is leaving it."""
+    is_left = rollout.good is not None and not rollout.is_new
+    return replace(rollout, serving=None) if is_left else based_on_serving(rollout)
 
 
 def may_return_to(earlier: Program, program: Program) -> bool:

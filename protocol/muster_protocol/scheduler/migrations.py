@@ -19,8 +19,23 @@ from muster_protocol.scheduler.decision import Decision
 from muster_protocol.scheduler.stored import InstanceKey
 
 
-def why_migration_goes_first(decision: Decision, instance: InstanceKey) -> Reason:
-    """Why a planned stop of a group, or of its members, has to wait; "" if it need not."""
+def why_release_goes_first(decision: Decision, instance: InstanceKey) -> Reason:
+    """Why a planned stop waits for an overlapping release; "" if it need not. Otherwise the new
+    version would start alone, and visitors would see a bad one. The trial limits this wait."""
+    rollout = decision.rollouts.get(instance[0])
+    state = decision.state(instance)
+    if rollout is None or state is None or state.phase is not Phase.RUNNING:
+        return ""
+    is_ordered = rollout.overlaps and decision.allocation(instance).version == rollout.version
+    is_pending = bool(state.candidates) or state.version < rollout.version
+    return say(Code.AWAITS_SWITCH) if rollout.state == "trial" and is_ordered and is_pending else ""
+
+
+def why_migration_goes_first(
+    decision: Decision, instance: InstanceKey, *, in_place: bool = False
+) -> Reason:
+    """Why a planned stop of a group, or of its members (`in_place`), has to wait; "" if it need
+    not."""
     name = instance[0]
     program = decision.stored.programs[name].record
     task = program.task
@@ -34,7 +49,7 @@ def why_migration_goes_first(decision: Decision, instance: InstanceKey) -> Reaso
     ]
     if is_return and decision.stored.is_gated(instance):
         return ""  # the volume returns to its snapshot, which undoes the migration
-    if rollout is not None and is_return and rollout.overlaps:
+    if in_place and rollout is not None and is_return and rollout.overlaps:
         return ""  # the worker waits by the deadline of the version that has the migration
     state = decision.state(instance)
     if state is None:  # its host has not reported to this leader yet

@@ -175,8 +175,8 @@ class MoveTracker:
 
 def is_preparing(note: Reason) -> bool:
     """Whether the target of a move receives the volume or the image, or imports the agent, or
-    a member finishes its run or its migration."""
-    awaited = Code.AWAITS_RUN, Code.AWAITS_MIGRATION
+    a group finishes a run, a migration or a release."""
+    awaited = Code.AWAITS_RUN, Code.AWAITS_MIGRATION, Code.AWAITS_SWITCH
     return code_of(note) in (Code.COPYING, Code.PULLING, *awaited, *LOADS)
 
 

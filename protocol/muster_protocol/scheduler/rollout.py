@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from muster_protocol.programs.conditions import Starting, condition_of, serves
 from muster_protocol.programs.exchange import InstanceState, MemberPhase
 from muster_protocol.programs.member_jobs import last_started
+from muster_protocol.programs.members import outdated_members
 from muster_protocol.programs.reasons import Plain
 from muster_protocol.programs.records import Allocation, Program, Task
 from muster_protocol.programs.slots import in_slot
@@ -67,7 +68,7 @@ def is_its_turn(
     version has impaired goes before those that serve, or each further failure would cost a host."""
     name, own_slot = instance
     condition = decision.condition(instance)
-    if isinstance(condition, Starting):
+    if isinstance(condition, Starting) or _only_discards_candidates(decision, instance, program):
         return True
     for slot in decision.slots(name, program):
         other = name, slot
@@ -79,6 +80,12 @@ def is_its_turn(
             decision.notes[instance] = Plain(KEEPS_EARLIER.format(which))
             return False
     return True
+
+
+def _only_discards_candidates(decision: Decision, instance: InstanceKey, program: Program) -> bool:
+    """Such an update costs no availability, and a hung migration must not keep its locks."""
+    state = decision.state(instance)
+    return state is not None and bool(state.candidates) and outdated_members(program, state) == ()
 
 
 def lets_others_go(decision: Decision, instance: InstanceKey, program: Program) -> bool:

@@ -4,7 +4,7 @@ record.
 A trial passes when each instance on a responsive host is healthy. It fails when
 
 - an instance of the new version fails: it exits, or its health check ends it;
-- a new member with `restart = "no"` fails, or a candidate of an overlapping release;
+- a new member with `restart = "no"` fails, or one with `start-first`, or a candidate;
 - an instance is not healthy within the deadline;
 - the hosts refuse the version, such as for an image that they cannot pull;
 - its labels or its list of hosts leave an instance no host to move to;
@@ -179,6 +179,8 @@ class Trials:
             if good is not None and not reason:
                 return trial.roll_back(good, failure)
             failure = replace(failure, note=f"there is no rollback: {reason}")
+        if rollout.is_new and rollout.serving is not None and not failure.note:
+            failure = replace(failure, note="the traffic has switched to this version, and stays")
         failed = replace(rollout, state="failed", failure=failure)
         failed = rollouts.with_verdict(failed, Verdict(state="failed", why=failure.why))
         return trial.verdict(failed, signals=(trial.signal(failure),) if rollout.is_change else ())
@@ -240,16 +242,24 @@ class Trial:
         self.program = decision.stored.programs[name].record
         self.instances = [(name, slot) for slot in decision.slots(name, self.program)]
         if rollout.is_open and starting_first(self.program.task):
-            switched = list(map(self._has_switched, self._placed()))
-            if any(switched):
-                serving = self.program if all(switched) else rollout.serving
-                self.rollout = replace(rollout, has_switched=True, serving=serving)
+            self.rollout = self._with_switches()
+
+    def _with_switches(self) -> Rollout:
+        rollout = self.rollout
+        switched = list(map(self._has_switched, self._placed()))
+        if any(switched):
+            serving = self.program if all(switched) else rollout.serving
+            return replace(rollout, has_switched=True, serving=serving)
+        states = filter(None, map(self.decision.state, self.instances))
+        if rollout.has_switched and any(_crashed_servers(self.program, x) for x in states):
+            return replace(rollout, serving=None)
+        return rollout
 
     def _has_switched(self, instance: InstanceKey) -> bool:
         state = self.decision.state(instance)
         if state is None or state.candidates or not self.is_up(instance):
             return False
-        if self.decision.stored.is_gated(instance):
+        if self.decision.stored.is_gated(instance) or self._is_misplaced(instance):
             return False
         is_current = state.version in (self.program.version, *self.rollout.continuing)
         return is_current and not lacks_server(self.program, state)
@@ -358,13 +368,17 @@ class Trial:
         yield from self._placement_failures()
 
     def _failed_member(self, instance: InstanceKey) -> str:
-        """How a member of this version has failed for good; "" if none has."""
+        """How a member of this version has failed; "" if none has, or if it may try again."""
         state = self.decision.state(instance)
         if state is None or not self._is_on_trial(state.epoch):
             return ""
         for member in (*state.candidates, *state.members):
             if member.phase is MemberPhase.FAILED and member.version == self.program.version:
                 return f"{member.name} {member.ending}"
+        if self.rollout.is_new and self.rollout.has_switched:
+            for member in _crashed_servers(self.program, state):
+                if member.version == self.program.version:
+                    return f"{member.name}: {member.problem}"
         return ""
 
     def _is_on_trial(self, epoch: int) -> bool:
@@ -558,6 +572,14 @@ class Trial:
         if program is not None:
             puts.append(Put(program_key, record_bytes(program)))
         return PlannedChange(Transaction(conditions, tuple(puts)), signals)
+
+
+def _crashed_servers(program: Program, state: InstanceState) -> list[MemberState]:
+    """The members with `start-first` that have crashed, and are not healthy again yet."""
+    servers = starting_first(program.task)
+    return [
+        each for each in state.members if each.name in servers and each.failures and each.problem
+    ]
 
 
 def _troubled(members: Iterable[MemberState]) -> MemberState | None:

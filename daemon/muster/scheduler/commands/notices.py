@@ -28,9 +28,11 @@ def notice_lines(notice: Notice, program: Program) -> list[str]:
         lines.append("a failure would not roll the data back")
     if notice.could_start_first:
         where = f" on {', '.join(notice.could_start_first)}" if program.task.members else ""
-        condition = "if two versions can share their data"
+        condition = "if it has a health check, and two versions can share their data"
         lines.append(f"`start-first`{where} would avoid the pause, {condition}")
     elif notice.course in ("restart", "snapshot") and starting_first(program.task):
-        shared = "the list of members, their names and ports, and the group's own options"
-        lines.append(f"`start-first` needs a release that keeps all other servers, {shared}")
+        lines.append(
+            "`start-first` does not apply to a release that adds it, or that changes other "
+            "servers, the list of members, their names and ports, or the group's own options"
+        )
     return lines

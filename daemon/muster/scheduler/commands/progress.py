@@ -118,7 +118,8 @@ def activity_of(row: ProgramRow, instance: InstanceRow) -> Activity | None:
 def _noted(row: ProgramRow, instance: InstanceRow) -> Activity | None:
     """The activity that the note of an instance reports, or else its members."""
     name = row.name
-    if code_of(instance.reason) is Code.AWAITS_MIGRATION:  # the leader limits this wait
+    if code_of(instance.reason) in (Code.AWAITS_MIGRATION, Code.AWAITS_SWITCH):
+        # The leader limits this wait.
         return Activity(name=name, text=instance.note, timeout_s=math.inf)
     if code_of(instance.reason) is Code.AWAITS_RUN:
         # A run that takes longer than the time until the next one may have hung.

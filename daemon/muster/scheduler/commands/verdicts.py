@@ -327,6 +327,11 @@ def _failed_rollout(context: Context, row: ProgramRow, rollout: RolloutRow) -> N
     name = row.name
     ends = [each.ended for each in row.copies if each.ended and each.ended.epoch == rollout.epoch]
     is_rolled_back = rollout.state == "rolled-back"
+    crashed = [
+        each for each in row.copies if is_new(row, each) and has_crashed(each) and each.ended
+    ]
+    if crashed and not (rollout.epoch or is_rolled_back):  # the hosts no longer refuse it
+        return _has_ended(context, row, crashed[0])
     what = f"version {rollout.number} of {name}" if rollout.is_new else name
     hint = _after_failure(row)
     if ends and ends[0].why != rollout.why and not is_rolled_back:

@@ -645,12 +645,15 @@ def _put_result(
     is_new = after.version != before.version and not after.alike_since
     restarts = before.is_wanted and is_new and not before.has_schedule
     needs_snapshot = versions.needs_snapshot(after)
+    running = (versions.running if before.is_wanted else None) or before
     notice = notice_of(
-        before, after, restarts=restarts, keeps_snapshot=needs_snapshot, is_gated=versions.is_gated
+        running, after, restarts=restarts, keeps_snapshot=needs_snapshot, is_gated=versions.is_gated
     )
+    if notice and notice.course == "overlap" and not versions.has_good_version:
+        notice = None  # no version serves
     result = p.PutResult(name=name, outcome=outcome, changes=changes, restarts=restarts)
     result = replace(result, notice=notice if changes else None)
-    replaced = members.changed_members(before, after)
+    replaced = members.changed_members(running, after)
     if not restarts or needs_snapshot or versions.is_gated or replaced is None:
         return result
     return replace(result, restarts=bool(replaced), members=list(replaced))

@@ -52,6 +52,7 @@ from muster_protocol.programs.exchange import Phase
 from muster_protocol.programs.history import history_key
 from muster_protocol.programs.last_lines import lines_key
 from muster_protocol.programs.member_jobs import job_key
+from muster_protocol.programs.overlap import starting_first
 from muster_protocol.programs.plans import check_basis
 from muster_protocol.programs.pools import is_pool_queue, queue_name
 from muster_protocol.programs.postgres.declaration import address_name, is_database_address
@@ -214,8 +215,7 @@ class ProgramHandlers(LeaderHandlers):
             self._audit.command(caller, "restart", {"program": name})
             done = DoneResult(message=f"{name} restarts with the image that was pulled")
         else:
-            change = partial(declare.restarted, wall=wall)
-            done = await self._change("restart", params, caller, change)
+            done = await self._change("restart", params, caller, partial(_restarted, wall=wall))
         _, program = await _read(StoredRecords(self._node), name)
         if program is not None and program.is_paused:
             return DoneResult(message=f"{name} is held, so no run starts: muster start {name}")
@@ -626,3 +626,11 @@ async def _read(records: StoredRecords, name: str) -> tuple[int, Program | None]
     """A program's record with its revision."""
     entry = await records.read(PROGRAMS + name)
     return (NEW, None) if entry is None else (entry.revision, _PROGRAM.decode(entry.value))
+
+
+def _restarted(program: Program, *, wall: float) -> Program:
+    """A single container with `start-first` restarts without a pause."""
+    task = program.task
+    if program.is_wanted and len(task.members) == len(starting_first(task)) == 1:
+        return members.with_restarts(program, task.member_names)
+    return declare.restarted(program, wall=wall)

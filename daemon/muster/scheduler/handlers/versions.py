@@ -140,9 +140,7 @@ class Versions:
     @property
     def has_good_version(self) -> bool:
         """Whether a version that comes now could return to one that was healthy."""
-        rollout = self.rollout
-        if rollout is not None and rollout.serving is not None:
-            return True
+        rollout = rollouts.before_release(self.rollout) if self.rollout else None
         if rollout is None or rollout.good is None:
             return False
         return all(
@@ -153,7 +151,19 @@ class Versions:
     @property
     def _next_good(self) -> Program | None:
         """The good version in the rollout of a declaration that comes now."""
-        return rollouts.based_on_serving(self.rollout).good if self.rollout else None
+        return rollouts.before_release(self.rollout).good if self.rollout else None
+
+    @property
+    def running(self) -> Program | None:
+        """The declaration that the instances follow. The hosts may have refused the newest one, or
+        it may still be a candidate."""
+        rollout = self.rollout
+        if rollout is None or not rollout.is_open:
+            return self.program
+        if rollout.awaits_switch:
+            return rollout.serving or rollout.good
+        in_use = {allocation.version for allocation in self.allocations if allocation.session}
+        return rollout.good if in_use and in_use <= set(rollout.good_versions) else self.program
 
     def needs_snapshot(self, after: Program) -> bool:
         """Whether this declaration would start gated, so that a rollback can restore its volume."""
