@@ -13,10 +13,10 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from wsproto import ConnectionType, WSConnection, events
 
-from acceptance.releases.shop import NAMES, START_FIRST, VISITORS, Shop
+from acceptance.releases.shop import NAMES, START_FIRST, VISITORS, ReplicatedShop, Shop
 from hostkit import faults, packages
 from hostkit.host import Service
-from hostkit.ledger import Period
+from hostkit.ledger import Period, overlapping
 from hostkit.visitor import Visitor, Website
 from hostkit.waiting import until
 from systemd import earlier
@@ -87,6 +87,34 @@ def test_a_project_of_0_6_0_adds_start_first_with_one_pause(lab):
     runs = [run for run in shop.runs("web") if run.ended > ledger[0].began]
     assert [new.began > old.ended for old, new in itertools.pairwise(runs)] == [True, False]
     lab.report(f"the pause lasted {ledger.gap_s(ledger[0].began, converted):.1f} s")
+
+
+@pytest.mark.soak
+def test_three_replicas_survive_releases_and_a_power_cut(lab):
+    """It has hosts of its own, too."""
+    shop = ReplicatedShop(lab, START_FIRST)
+    first = shop.host_of("0")
+    shop.cluster.run(f"muster move ingress --to {shop.cluster.without(first).up.name}")
+    with shop.visited() as ledger:
+        shop.deploy("failing-migration", code=1)
+        shop.deploy(builds=True)
+        until(lambda: shop.runs("report", 3), "the job does not run")
+        began = time.time()
+        with faults.POWER_CUT(first):
+            cuts = [Period(service, began, time.time()) for service in VISITORS]
+            until(lambda: len(shop.runs("worker", 3)) == 2, "the worker does not fail over")
+            lab.report(f"the worker was back after {time.time() - began:.0f} s")
+            shop.deploy()
+            until(lambda: shop.runs("report", 4), "the job does not fail over")
+        until(lambda: len(shop.runs("web", 4)) == 3, "the third replica does not come back")
+    lab.report(f"{figures(ledger)}, and {len(ledger.failed())} failed")
+    assert not ledger.failed(cuts)
+    assert {each.answer["release"] for each in ledger.acknowledged()} == {1, 3, 4}
+    # Each start of instance 0 migrates, so the failover repeats the migration of release 3.
+    assert [len(shop.runs("migrate", release)) for release in (1, 2, 3, 4)] == [1, 1, 2, 1]
+    assert not list(overlapping(shop.runs("migrate") + shop.runs("worker") + shop.runs("report")))
+    minutes = [run.began // 60 for run in shop.runs("report")]
+    assert len(minutes) <= minutes[-1] - minutes[0] + 2  # the first run may be late
 
 
 @pytest.fixture(scope="module")

@@ -55,6 +55,8 @@ INVENTORY = (
 class Shop:
     """`web`: the options of that service under `x-muster`."""
 
+    file = "compose.yaml"
+
     def __init__(self, lab, web, package=True):
         self.lab, self.web, self.release = lab, web, 0
         self.cluster, self.laptop = cluster_and_laptop(lab, SYSTEM, package)
@@ -97,9 +99,10 @@ class Shop:
         (folder / f"m{self.release}.py").write_text(migration)
         options = {"services": {"web": {"x-muster": self.web}}, "x-muster": group}
         self.laptop.write(f"{DIRECTORY}/options.yaml", json.dumps(options))
-        self.laptop.write(f"{DIRECTORY}/.env", f"RELEASE={self.release}\nDEFECT={defect}\n")
+        variables = f"RELEASE={self.release}\nDEFECT={defect}\nDATABASE={self.laptop.address}\n"
+        self.laptop.write(f"{DIRECTORY}/.env", variables)
         self.laptop.write(f"{DIRECTORY}/shop/build.txt", str(self.release))
-        apply = f"muster apply compose.yaml options.yaml --yes {'--build' * builds}"
+        apply = f"muster apply {self.file} options.yaml --yes {'--build' * builds}"
         command = f". /root/login; cd {DIRECTORY}; echo $$ >/root/apply.pid; exec {apply}"
         return self._pool.submit(self.laptop.attempt, command)
 
@@ -223,3 +226,20 @@ class Shop:
             error.add_note(f"{self._differences()} instead of {self._inventory}")
             raise
         return release
+
+
+class ReplicatedShop(Shop):
+    """Three replicas without a volume. The laptop runs their database."""
+
+    file = "replicas.yaml"
+
+    def _check_out(self):
+        super()._check_out()
+        (self.lab.shared / "uploads").mkdir()
+        self.laptop.run(f"podman run --detach --network host {images.POSTGRES.name}")
+        addresses = ",".join(f"https://{host.address}" for host in self.cluster)
+        self.laptop.run(f"echo export MUSTER_ADDRESS={addresses} >>/root/login")
+
+    def host_of(self, slot):
+        (instance,) = (each for each in self.program()["copies"] if each["copy"] == slot)
+        return self.cluster.named(instance["node"])

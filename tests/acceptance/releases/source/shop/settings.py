@@ -1,3 +1,5 @@
+import os
+
 from shop.release import RELEASE
 
 SECRET_KEY = "test"
@@ -10,5 +12,6 @@ TIME_ZONE = "Etc/UTC"
 USE_I18N = False
 LOGGING_CONFIG = None  # errors go to stderr
 DEFAULT_AUTO_FIELD = "django.db.models.AutoField"
-SERVER = {"HOST": "db", "NAME": "postgres", "USER": "postgres", "CONN_MAX_AGE": 600}
+HOST = os.environ.get("DATABASE", "db")
+SERVER = {"HOST": HOST, "NAME": "postgres", "USER": "postgres", "CONN_MAX_AGE": 600}
 DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", **SERVER}}
