@@ -101,14 +101,15 @@ def test_another_command_during_a_release_leaves_one_version(make_site, command,
     site.begin(2, step, migrate="good 6", app=app)
     other = next(name for node, name in site.hosts.names.items() if node != site.home().node)
     lines = {
-        "move": [f"move web {other}"],
+        "move": [f"move web --to {other}"],
         "stop": ["stop web", "start web"],
         "restart": ["restart web"],
         "member": ["restart web/worker"],
         "rollback": ["rollback web --yes"],
     }
     for line in lines[command]:
-        site.muster(*line.split())
+        done = site.muster(*line.split())
+        assert done.code == 0 or (done.code, app) == (1, "crashes 6"), done
     site.run(50.0)
     site.assert_only(2 if app == "good 6" and command != "rollback" else 1)
     assert command not in ("member", "rollback") or None not in site.hosts.answers
