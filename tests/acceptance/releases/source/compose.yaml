@@ -34,6 +34,7 @@ services:
   worker:
     <<: *app
     command: python3 -m shop worker
+    init: true  # as process 1, it would miss a SIGTERM that comes before its handler
     restart: always
     depends_on: *migrated
   report:
