@@ -61,9 +61,7 @@ def test_a_failure_after_the_switch_follows_on_failure_and_keeps_the_data(make_s
 def test_an_old_member_that_crashes_restarts_with_its_own_version(make_site, restart):
     site = make_site(template=FILE.replace('"alone"', f'"{restart}"', 1))
     site.begin(2, "start migrate 2", migrate="good 15")
-    (instance,) = site.hosts.instances.values()
-    (old,) = (each for each in instance.containers if each.member.name == "app")
-    site.hosts.loop.call(old.kill)
+    site.kill("app")
     site.run(8.0)
     assert site.observe()[0] == ["1", None, "1"]
     site.assert_only(2)

@@ -5,22 +5,9 @@ from __future__ import annotations
 import pytest
 
 from testkit import overlap_site
-from testkit.overlap_site import ROLLBACK, VOLUME
+from testkit.overlap_site import ROLLBACK, SINGLE, VOLUME
 
 make_site = pytest.fixture(overlap_site.make_site)
-
-SINGLE = """
-[web]
-network = "private"
-[[web.members]]
-name = "app"
-image = "localhost/app"
-command = "x {app}"
-health = "127.0.0.1:80"
-route = "web.test:80"
-start-first = true
-"""
-"""The daemon stores a single container in this way."""
 
 
 def test_a_release_that_changes_the_database_pauses_and_says_so(make_site):
@@ -157,3 +144,65 @@ def test_a_restart_during_a_bad_release_ends_with_the_good_version(make_site, he
         site.muster(command, "web")
     site.run(200.0)
     assert site.hosts.answers[-1] == "1"
+
+
+def test_the_plan_does_not_name_a_member_that_has_restarted_already(make_site):
+    site = make_site(first="false")
+    site.make_worker_crash()
+    assert site.muster("restart", "web/db").code == 1
+    site.write(1, worker="good 0.5")
+    plan = site.muster("apply", "--dry-run", str(site.file)).out
+    assert "db" not in plan, plan
+
+
+def test_a_restart_of_a_gated_container_keeps_its_snapshot(make_site):
+    site = make_site(VOLUME + ROLLBACK, template=SINGLE)
+    site.run(30.0)
+    assert site.muster("stop", "web").code == 0
+    site.begin(2, "start app 2", app="hangs 0")
+    assert site.hosts.stored().is_gated(("web", "0"))
+    site.observe()
+    site.ask("programs.restart", name="web")
+    heap = site.hosts.heap
+    heap.run_until(heap.now + 60.0, lambda: "start app 2" in site.hosts.ledger)
+    assert site.hosts.stored().is_gated(("web", "0"))
+
+
+def test_a_mistyped_label_is_named_although_the_program_has_crashed(make_site):
+    site = make_site(first="false", template=SINGLE.replace("start-first = true", ""))
+    site.hosts.crashing = "1"
+    site.kill("app")
+    site.run(8.0)
+    site.hosts.crashing = ""
+    site.settings["head"] = 'label = "disk=typo"'
+    site.apply(1)
+    site.run(60.0)
+    done = site.apply(1)
+    assert (done.code, "typo" in done.stderr) == (1, True), done
+
+
+@pytest.mark.parametrize("head", ["", "replicas = 2"])
+@pytest.mark.parametrize("event", ["leader", "reboot", "stop", "nothing"])
+def test_a_drain_that_waits_for_a_switch_ends(make_site, head, event):
+    site = make_site(head)
+    site.run(30.0)
+    site.begin(2, "start app 2", app="hangs 0")
+    hosts = site.hosts
+    node = hosts.stored().allocations["web", "0"].record.node
+    host = next(each for each in hosts.hosts if each.node == node)
+    actions = {
+        "leader": hosts.elect,
+        "reboot": lambda: hosts.reboot(host, 5.0),
+        "stop": lambda: site.ask("programs.stop", name="web"),
+        "nothing": lambda: None,
+    }
+    for step in range(1, 30):
+        if not hosts.stored().drains:
+            site.killed_at(step, "drain", hosts.names[node])
+    assert hosts.stored().drains
+    site.observe()
+    actions[event]()
+    site.run(15.0 if event == "stop" else 120.0)
+    assert all(each.host is not host for each in hosts.instances.values())
+    assert event == "stop" or hosts.answers[-1] == "1"
+    assert event in ("stop", "reboot") or "start app 2" not in hosts.ledger

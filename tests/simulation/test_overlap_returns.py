@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from testkit import overlap_site
-from testkit.overlap_site import FILE, ROLLBACK, VOLUME
+from testkit.overlap_site import FILE, ROLLBACK, SINGLE, VOLUME
 
 make_site = pytest.fixture(overlap_site.make_site)
 
@@ -258,3 +258,64 @@ def test_a_hung_migration_ends_although_another_replica_has_an_ill_worker(make_s
     site.hosts.reboot(next(each for each in site.hosts.hosts if each.node == node), 5.0)
     site.run(300.0)
     assert "migrate 3" not in site.hosts.containers()
+
+
+@pytest.mark.parametrize("head", ["", VOLUME, VOLUME + ROLLBACK])
+@pytest.mark.parametrize("member", ["worker", "db"])
+def test_a_bad_release_is_rolled_back_after_a_restart_that_did_not_help(make_site, head, member):
+    site = make_site(head)
+    site.run(30.0)
+    site.make_worker_crash()
+    assert site.muster("restart", f"web/{member}").code == 1
+    site.run(10.0)
+    site.observe()
+    assert site.apply(2, app="crashes 1").code == 1
+    site.run(30.0)
+    answers = site.observe()[0]
+    number = declared(site).number
+    site.hosts.reboot(site.home(), 1000.0)
+    site.run(200.0)
+    assert (answers, number, site.hosts.answers[-1]) == (["1"], 1, "1")
+
+
+@pytest.mark.parametrize(
+    "template", [SINGLE, FILE.replace('restart = "alone"\nstop', "stop")], ids=["single", "group"]
+)
+@pytest.mark.parametrize("head", ["", ROLLBACK])
+def test_a_fix_that_fails_does_not_bring_back_a_version_whose_group_has_ended(
+    make_site, template, head
+):
+    site = make_site(template=template)
+    site.begin(2, "end app 1", app="relapses 2", worker="good 0")
+    site.hosts.crashing = "2"
+    site.run(30.0)
+    site.settings["head"] = head
+    done = site.apply(3, app="crashes 1")
+    site.run(120.0)
+    assert (done.code, site.hosts.answers[-1]) == (1, "1")
+
+
+def test_a_failed_restart_does_not_cost_the_target_of_a_rollback(make_site):
+    site = make_site(template=SINGLE)
+    assert site.apply(2).code == 0
+    site.hosts.crashing = "2"  # its database is away for a moment
+    assert site.muster("restart", "web").code == 1
+    site.hosts.crashing = ""
+    site.run(300.0)
+    assert site.hosts.answers[-1] == "2"
+    assert site.apply(3).code == 0
+    done = site.muster("rollback", "web", "--yes")
+    site.run(10.0)
+    assert site.hosts.answers[-1] == "2", done
+
+
+@pytest.mark.parametrize("head", ["", VOLUME, "replicas = 3"])
+@pytest.mark.parametrize("bad", [{"app": "hangs 0"}, {"migrate": "crashes 10"}])
+def test_a_backup_from_a_bad_release_restores_the_good_version(make_site, head, bad):
+    site = make_site(head)
+    site.run(30.0)
+    site.begin(2, f"start {next(iter(bad))} 2", **bad)
+    site.options = ("--data",) if head == VOLUME else ()
+    done = site.restore(site.back_up())
+    site.run(200.0)
+    assert site.hosts.answers[-1] == "1", done

@@ -140,6 +140,7 @@ class OverlapHosts(deployments.LedgerHosts):
     """The migration with this tag fails from now on, because the schema is newer."""
     crashing = ""
     """The application with this tag crashes whenever it starts from now on."""
+    crashing_worker = ""
     refusal = ""
     """With this reason, the hosts refuse all versions from now on."""
 
@@ -213,7 +214,8 @@ class OverlapHosts(deployments.LedgerHosts):
         if member.run.task.is_migration:
             assert not any(each.startswith(f"{member.name} ") for each in self.containers())
         container = Container(member, lambda: self.drain_s if member.role is Role.OLD else STEP_S)
-        if container.tag == {"migrate": self.rejecting, "app": self.crashing}.get(member.name):
+        bad = {"migrate": self.rejecting, "app": self.crashing, "worker": self.crashing_worker}
+        if container.tag == bad.get(member.name):
             container.behaviour = "crashes"
         self.ledger.append(f"start {member.name} {container.tag}")
         instance.containers.append(container)

@@ -50,6 +50,20 @@ command = "x {tag} good 1"
 cron = "@yearly"
 zone = "UTC"
 """
+SINGLE = """
+[web]
+network = "private"
+healthy-within = "20s"
+{head}
+[[web.members]]
+name = "app"
+image = "localhost/app"
+command = "x {app}"
+health = "127.0.0.1:80"
+route = "web.test:80"
+start-first = true
+"""
+"""The daemon stores a single container in this way."""
 
 
 class Site(deployments.Deployments):
@@ -99,6 +113,17 @@ class Site(deployments.Deployments):
         assert self.hosts.containers() == [f"app {tag}", "db 0", "nginx 0", f"worker {tag}"]
         assert self.hosts.answers[-1] == str(tag)
         assert self.ask("programs.list").programs[0].verdict in ("up", "rolled-back")
+
+    def kill(self, member):
+        (instance,) = self.hosts.instances.values()
+        (container,) = (each for each in instance.containers if each.member.name == member)
+        self.hosts.loop.call(container.kill)
+
+    def make_worker_crash(self):
+        """From now on, the worker of version 1 crashes, for example on a message in its queue."""
+        self.hosts.crashing_worker = "1"
+        self.kill("worker")
+        self.run(5.0)
 
     def home(self):
         (instance,) = self.hosts.instances.values()

@@ -287,9 +287,11 @@ def may_return_to(earlier: Program, program: Program) -> bool:
 
 
 def would_overlap(before: Program, after: Program) -> bool:
-    """Whether `after` can start beside an instance of the declaration `before`."""
+    """Whether `after` can start beside an instance of the declaration `before`. Restarts of
+    members since then change no code."""
     if not starting_first(after.task):
         return False
+    before = replace(before, member_restarts=after.member_restarts)
     return overlaps(after.task, changed_members(before, after), side_members(after))
 
 

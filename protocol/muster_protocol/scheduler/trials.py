@@ -182,7 +182,8 @@ class Trials:
         if rollout.is_new and rollout.serving is not None and not failure.note:
             failure = replace(failure, note="the traffic has switched to this version, and stays")
         failed = replace(rollout, state="failed", failure=failure)
-        failed = rollouts.with_verdict(failed, Verdict(state="failed", why=failure.why))
+        if rollout.is_change or not rollout.awaits_switch:  # else only a restart has failed
+            failed = rollouts.with_verdict(failed, Verdict(state="failed", why=failure.why))
         return trial.verdict(failed, signals=(trial.signal(failure),) if rollout.is_change else ())
 
     def _why_agent_stays(self, trial: Trial) -> str:
@@ -250,10 +251,16 @@ class Trial:
         if any(switched):
             serving = self.program if all(switched) else rollout.serving
             return replace(rollout, has_switched=True, serving=serving)
-        states = filter(None, map(self.decision.state, self.instances))
-        if rollout.has_switched and any(_crashed_servers(self.program, x) for x in states):
+        if rollout.has_switched and any(map(self._has_crashed, self.instances)):
             return replace(rollout, serving=None)
         return rollout
+
+    def _has_crashed(self, instance: InstanceKey) -> bool:
+        """Whether its group, or a member with `start-first`, is recovering from a crash."""
+        state = self.decision.state(instance)
+        if state is not None and _crashed_servers(self.program, state):
+            return True
+        return has_failures(self.program, self.decision.allocation(instance))
 
     def _has_switched(self, instance: InstanceKey) -> bool:
         state = self.decision.state(instance)
@@ -262,7 +269,7 @@ class Trial:
         if self.decision.stored.is_gated(instance) or self._is_misplaced(instance):
             return False
         is_current = state.version in (self.program.version, *self.rollout.continuing)
-        return is_current and not lacks_server(self.program, state)
+        return is_current and not (lacks_server(self.program, state) or self._has_crashed(instance))
 
     # --- success ------------------------------------------------------------------------------
 

@@ -327,11 +327,8 @@ def _failed_rollout(context: Context, row: ProgramRow, rollout: RolloutRow) -> N
     name = row.name
     ends = [each.ended for each in row.copies if each.ended and each.ended.epoch == rollout.epoch]
     is_rolled_back = rollout.state == "rolled-back"
-    crashed = [
-        each for each in row.copies if is_new(row, each) and has_crashed(each) and each.ended
-    ]
-    if crashed and not (rollout.epoch or is_rolled_back):  # the hosts no longer refuse it
-        return _has_ended(context, row, crashed[0])
+    if not (rollout.epoch or is_rolled_back) and (crashed := _crashed_after_refusal(row)):
+        return _has_ended(context, row, crashed)
     what = f"version {rollout.number} of {name}" if rollout.is_new else name
     hint = _after_failure(row)
     if ends and ends[0].why != rollout.why and not is_rolled_back:
@@ -358,6 +355,12 @@ def _failed_rollout(context: Context, row: ProgramRow, rollout: RolloutRow) -> N
         hint = f"{views.way_back(name, row.program, rollout.number, rollout.good)}; {hint}"
     hint = joined(port_hint(context, lines), hint)
     return NotDone("\n".join(lines), hint, is_about_hosts=not rollout.epoch)
+
+
+def _crashed_after_refusal(row: ProgramRow) -> InstanceRow | None:
+    """An instance whose host has taken the version after all, so that the refusal is outdated."""
+    taken = (each for each in row.copies if is_new(row, each) and not each.is_refused)
+    return next((each for each in taken if has_crashed(each) and each.ended), None)
 
 
 def _earlier_count(row: ProgramRow) -> int:

@@ -646,6 +646,7 @@ def _put_result(
     restarts = before.is_wanted and is_new and not before.has_schedule
     needs_snapshot = versions.needs_snapshot(after)
     running = (versions.running if before.is_wanted else None) or before
+    running = replace(running, member_restarts=before.member_restarts)
     notice = notice_of(
         running, after, restarts=restarts, keeps_snapshot=needs_snapshot, is_gated=versions.is_gated
     )

@@ -215,11 +215,23 @@ class ProgramHandlers(LeaderHandlers):
             self._audit.command(caller, "restart", {"program": name})
             done = DoneResult(message=f"{name} restarts with the image that was pulled")
         else:
-            done = await self._change("restart", params, caller, partial(_restarted, wall=wall))
+            change = partial(declare.restarted, wall=wall)
+            if member := await self._overlapping_member(name):
+                change = partial(members.restarted, name, member=member)
+            done = await self._change("restart", params, caller, change)
         _, program = await _read(StoredRecords(self._node), name)
         if program is not None and program.is_paused:
             return DoneResult(message=f"{name} is held, so no run starts: muster start {name}")
         return done
+
+    async def _overlapping_member(self, name: str) -> str:
+        """The member of a single container with `start-first`, which can restart without a pause;
+        else "". A gated start has to begin with its snapshot again."""
+        _, program = await _read(StoredRecords(self._node), name)
+        if program is None or not program.is_wanted or len(program.task.members) != 1:
+            return ""
+        names = starting_first(program.task)
+        return names[0] if names and not is_gated(await self._overview(), name) else ""
 
     async def _restart_member(self, params: p.RestartParams, caller: Caller) -> DoneResult:
         name = params.name
@@ -626,11 +638,3 @@ async def _read(records: StoredRecords, name: str) -> tuple[int, Program | None]
     """A program's record with its revision."""
     entry = await records.read(PROGRAMS + name)
     return (NEW, None) if entry is None else (entry.revision, _PROGRAM.decode(entry.value))
-
-
-def _restarted(program: Program, *, wall: float) -> Program:
-    """A single container with `start-first` restarts without a pause."""
-    task = program.task
-    if program.is_wanted and len(task.members) == len(starting_first(task)) == 1:
-        return members.with_restarts(program, task.member_names)
-    return declare.restarted(program, wall=wall)
