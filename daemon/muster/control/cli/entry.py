@@ -7,6 +7,8 @@ commands, Ctrl-C usually comes here.
 
 from __future__ import annotations
 
+import atexit
+import contextlib
 import gc
 import os
 import sys
@@ -21,6 +23,18 @@ def main() -> int:
         from muster.base.linux import exit_without_linux
 
         exit_without_linux("muster")
+    codes: list[int] = []
+    atexit.register(_skip_cleanup_of_openssl, codes)  # the first handler runs last
+    try:
+        codes.append(_run())
+    except SystemExit as error:
+        if not isinstance(error.code, int):
+            raise
+        codes.append(error.code)
+    return codes[0]
+
+
+def _run() -> int:
     _defer_first_collection()
     try:
         _read_argv_as_utf8()
@@ -31,6 +45,16 @@ def main() -> int:
         return 130  # Exit.INTERRUPTED, which may not be loaded yet
     finally:
         gc.freeze()  # else the interpreter searches all objects once more when it ends
+
+
+def _skip_cleanup_of_openssl(codes: list[int]) -> None:
+    """End the process now if it has used TLS. When a process exits, OpenSSL frees the state of all
+    threads. The thread of a connection may end just then, and free its own a second time."""
+    if codes and "muster.client._remote.tls" in sys.modules:
+        for stream in (sys.stdout, sys.stderr):
+            with contextlib.suppress(OSError, ValueError):  # the command has reported that
+                stream.flush()
+        os._exit(codes[0])
 
 
 def _defer_first_collection() -> None:

@@ -211,3 +211,28 @@ def test_the_module_can_be_run_as_a_program(tmp_path: Path) -> None:
     ended = subprocess.run(command, capture_output=True, text=True, check=False)
     assert (ended.returncode, ended.stdout) == (3, "")
     assert "Traceback" not in ended.stderr
+
+
+CRASHES_AT_EXIT = """
+import atexit, ctypes, sys
+import muster.client._remote.tls
+from muster.control.cli import entry, main
+
+def command():
+    print("the result")
+    atexit.register(print, "cleaned up")
+    {ending}
+
+main.main = command
+libc = ctypes.CDLL(None)
+libc.__cxa_atexit(libc.abort, None, None)
+sys.exit(entry.main())
+"""
+
+
+@pytest.mark.parametrize("ending", ["return 3", "sys.exit(3)"])
+def test_a_command_that_has_used_tls_keeps_its_exit_code(ending):
+    """`abort` stands for the exit handler of OpenSSL, which crashes only if it loses a race."""
+    argv = [sys.executable, "-c", CRASHES_AT_EXIT.format(ending=ending)]
+    done = subprocess.run(argv, capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stdout) == (3, "the result\ncleaned up\n"), done.stderr
