@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from testkit import overlap_site
-from testkit.overlap_site import ROLLBACK, SINGLE, VOLUME
+from testkit.overlap_site import FILE, ROLLBACK, SINGLE, VOLUME
 
 make_site = pytest.fixture(overlap_site.make_site)
 
@@ -206,3 +206,13 @@ def test_a_drain_that_waits_for_a_switch_ends(make_site, head, event):
     assert all(each.host is not host for each in hosts.instances.values())
     assert event == "stop" or hosts.answers[-1] == "1"
     assert event in ("stop", "reboot") or "start app 2" not in hosts.ledger
+
+
+@pytest.mark.parametrize("first", ["true", "false"])
+def test_the_command_waits_for_a_worker_that_finishes_a_long_job(make_site, first):
+    patient = FILE.replace('name = "worker"', 'name = "worker"\nstop-after = "10m"')
+    site = make_site(first=first, template=patient)
+    site.hosts.job_s = 200.0
+    done = site.apply(2)
+    assert done.code == 0, done.stderr
+    site.assert_only(2)

@@ -136,6 +136,8 @@ class OverlapHosts(deployments.LedgerHosts):
     _launch = VolumeHosts._launch
     _deliver = VolumeHosts._deliver
     drain_s = 0.5
+    job_s = STEP_S
+    """The worker needs so long to stop."""
     rejecting = ""
     """The migration with this tag fails from now on, because the schema is newer."""
     crashing = ""
@@ -208,12 +210,17 @@ class OverlapHosts(deployments.LedgerHosts):
             del self.instances[run.epoch]
             self._outbox.append(lambda: self._exit(instance.host, machine, instance.process, code))
 
+    def _stop_s(self, member):
+        if member.role is Role.OLD:
+            return self.drain_s
+        return self.job_s if member.name == "worker" else STEP_S
+
     async def _run_member(self, instance, member):
         place = member.name, member.lane
         assert place not in [(x.member.name, x.member.lane) for x in instance.containers]
         if member.run.task.is_migration:
             assert not any(each.startswith(f"{member.name} ") for each in self.containers())
-        container = Container(member, lambda: self.drain_s if member.role is Role.OLD else STEP_S)
+        container = Container(member, functools.partial(self._stop_s, member))
         bad = {"migrate": self.rejecting, "app": self.crashing, "worker": self.crashing_worker}
         if container.tag == bad.get(member.name):
             container.behaviour = "crashes"

@@ -137,7 +137,7 @@ def _noted(row: ProgramRow, instance: InstanceRow) -> Activity | None:
     size = instance.volume_bytes
     step = step_of(instance.reason, pulling=instance.pulling, size_bytes=size)
     if step is None:
-        return _overlap(row, instance)
+        return _overlap(row, instance) or _stopping_member(row, instance)
     if step.kind == "queue":  # the jobs before it may run for days
         return Activity(name=name, text=step.text, timeout_s=math.inf)
     if step.kind == "convert":  # a large volume takes hours
@@ -173,6 +173,16 @@ def _overlap(row: ProgramRow, instance: InstanceRow) -> Activity | None:
             detail = member.problem and f"so far: {member.problem}"
             return Activity(name=name, text=text, timeout_s=timeout_s, detail=detail)
     return None
+
+
+def _stopping_member(row: ProgramRow, instance: InstanceRow) -> Activity | None:
+    """A member that is replaced, such as a worker, may need all of its `stop-after`."""
+    names = [each.name for each in instance.members if each.state == "stopping" and not each.role]
+    if row.program is None or not names:
+        return None
+    text = f"stopping {', '.join(names)} on {instance.node}"
+    timeout_s = WORK_TIMEOUT_S + row.program.task.stop_within_s
+    return Activity(name=row.name, text=text, timeout_s=timeout_s)
 
 
 def _starting(name: str, program: Program, instance: InstanceRow) -> Activity:
