@@ -59,7 +59,7 @@ class Tls:
         self._usual: ssl.SSLContext | None = None
         self._is_pinned_first = not ca_file
         try:
-            self._usual = ssl.create_default_context(cafile=ca_file) if ca_file else None
+            self._usual = _usual_context(ca_file) if ca_file else None
         except OSError as error:
             raise UsageError(f"cannot read the CA file {ca_file}: {error.strerror}") from None
 
@@ -89,8 +89,7 @@ class Tls:
         if is_pinned:
             context = self._pinned = self._pinned or self._trusting_the_cluster()
         else:
-            context = self._usual = self._usual or ssl.create_default_context()
-        context.set_alpn_protocols([ALPN])
+            context = self._usual = self._usual or _usual_context()
         sock = self._handshake(context)
         if sock.selected_alpn_protocol() != ALPN:
             sock.close()
@@ -109,6 +108,7 @@ class Tls:
                 "token reset`, use a new token, and restart muster-api on the host"
             )
         context.load_verify_locations(cadata=authority)
+        context.set_alpn_protocols([ALPN])
         return context
 
     def _download_authority(self) -> bytes:
@@ -136,6 +136,13 @@ class Tls:
                 if hasattr(socket, name):
                     sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
             return context.wrap_socket(sock, server_hostname=host)  # it takes the descriptor
+
+
+def _usual_context(ca_file: str | None = None) -> ssl.SSLContext:
+    """Threads share a context, and OpenSSL does not allow changes once it is in use."""
+    context = ssl.create_default_context(cafile=ca_file)
+    context.set_alpn_protocols([ALPN])
+    return context
 
 
 def _why_untrusted(
