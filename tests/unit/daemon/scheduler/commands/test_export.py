@@ -192,6 +192,7 @@ def test_export_and_apply_change_nothing_for_generated_programs(site, seed):
     used = {"push", "stored-image", "secret-env"}  # compose/commands/test_apply.py exports these
     used |= {"trusted-proxy", "tcp-balancer"}  # and integration/test_ingress_rules.py these
     used |= {"second-address"}  # and ingress/test_second_address.py this one
+    used |= {"start-first"}  # and the last test of this file
     for n in range(250):
         table = generated(rng, n)
         try:
@@ -344,3 +345,14 @@ def test_the_export_of_a_job_warns_that_another_cluster_would_run_it(site):
     assert "runs it at once" not in site.export()
     site.put("seed", {"command": "seed", "once": True})
     assert "runs it at once" in site.export()
+
+
+@pytest.mark.parametrize("volume", [{}, {"data": "/srv/web"}])
+def test_export_and_apply_change_nothing_for_a_container_that_starts_first(site, volume):
+    table = {"image": "localhost/web", "health": "127.0.0.1:80", "route": "web.test:80"}
+    site.put("web", table | volume | {"start-first": True})
+    before = site.stored()
+    exported = tomllib.loads(site.export())["web"]
+    assert exported["members"][0]["start-first"] is True
+    site.put("web", exported)
+    assert site.stored() == before
