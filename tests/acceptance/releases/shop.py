@@ -29,6 +29,9 @@ INTERVAL_S = 0.13
 
 START_FIRST = {"start-first": True, "health": "http://127.0.0.1:8000/up"}
 
+WORKER_CHECK = {"test": ["CMD", "python3", "-c", "open('/worker-ready')"], "interval": "2s"}
+"""Without a check, a worker counts as up after 5 s. On a busy machine, it still imports Django."""
+
 NGINX_IMAGE = r"""set -e
 mkdir -p /srv/nginx && cd /srv/nginx && mkdir -p run var/lib/nginx var/log/nginx
 tar -ch /usr/sbin/nginx /etc/passwd /etc/group $(ldd /usr/sbin/nginx | grep -o '/[^ ]*') | tar -x
@@ -97,7 +100,10 @@ class Shop:
         shutil.copytree(folder.with_name(f"migrations_{previous}"), folder)
         migration = MIGRATION.format(previous=previous, release=self.release)
         (folder / f"m{self.release}.py").write_text(migration)
-        options = {"services": {"web": {"x-muster": self.web}}, "x-muster": group}
+        services = {"web": {"x-muster": self.web}}
+        if defect == "failing-worker":
+            services["worker"] = {"healthcheck": WORKER_CHECK}
+        options = {"services": services, "x-muster": group}
         self.laptop.write(f"{DIRECTORY}/options.yaml", json.dumps(options))
         variables = f"RELEASE={self.release}\nDEFECT={defect}\nDATABASE={self.laptop.address}\n"
         self.laptop.write(f"{DIRECTORY}/.env", variables)

@@ -3,6 +3,7 @@
 import signal
 import sys
 import threading
+from pathlib import Path
 
 import django
 from django.apps import apps
@@ -22,6 +23,7 @@ elif member == "report":
     print(orders.count(), "orders")
 else:
     assert DEFECT != "failing-worker", "the queue has another format"
+    Path("/worker-ready").touch()
     is_stopped = threading.Event()
     signal.signal(signal.SIGTERM, lambda *_: is_stopped.set())
     while not is_stopped.wait(0.5):
