@@ -99,6 +99,10 @@ def _summary(checks: Sequence[Check], folder: Folder) -> Iterator[None]:
     try:
         yield
     finally:
+        # A system that keeps only the end of a log must still show why a check has failed.
+        for check in checks:
+            for attempt in folder.attempts(check.name)[-1:]:
+                sys.stdout.writelines(f"{check.name}: {line}\n" for line in attempt.reasons())
         print(f"This run took {minutes(time.monotonic() - began)}.")
         print(table({check.name: folder.attempts(check.name) for check in checks}))
 

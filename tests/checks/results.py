@@ -21,6 +21,9 @@ from checks.checkout import CannotCheck
 FAILED_TESTS: Final = "failed-tests"
 """pytest writes this file as soon as a test fails, so that no interruption can hide the failure."""
 
+REASON_LINES: Final = 12
+REASON_LENGTH_MAX: Final = 600
+
 
 class Outcome(enum.StrEnum):
     PASSED = "passed"
@@ -44,6 +47,12 @@ class Attempt(NamedTuple):
     @property
     def has_failed(self) -> bool:
         return self.outcome in (Outcome.FAILED, Outcome.TIMED_OUT)
+
+    def reasons(self) -> list[str]:
+        """The first lines of the errors of its tests, which pytest marks with an E."""
+        file = self.folder / FAILED_TESTS
+        lines = file.read_text(errors="replace").splitlines() if file.exists() else []
+        return [line[:REASON_LENGTH_MAX] for line in lines if line.startswith("E ")][:REASON_LINES]
 
     def save(self) -> None:
         with (self.folder / "new").open("w") as file:

@@ -322,3 +322,9 @@ def test_an_unexpected_skip_fails_a_check(file, source, is_strict, code, tmp_pat
         cwd=tmp_path, capture_output=True, text=True,
     )  # fmt: skip
     assert (done.returncode, done.stdout.count("UNEXPECTED SKIP")) == (code, code), done
+
+
+def test_the_end_of_a_run_repeats_why_a_test_has_failed(checkout, capsys):
+    failing = shell("a", "printf 'test_x\\nE   the judge objects\\n' >$FAILED_TESTS; seq 999")
+    assert not run_remaining([failing], checkout)
+    assert "a: E   the judge objects\nThis run took" in capsys.readouterr().out
