@@ -39,6 +39,9 @@ INGRESS: Final = "muster.ingress"
 POSTGRES: Final = "muster.postgres"
 """Runs Patroni for a database, checks a host for it, and copies its data."""
 
+POSTGRES_ENTRY: Final = "muster.postgres.entry"
+"""Runs the HAProxy through which a host's programs reach a database."""
+
 BLOB_SERVER: Final = "muster.blobs"
 """Stores and moves large values for musterd."""
 

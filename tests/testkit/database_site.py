@@ -126,8 +126,8 @@ class DatabaseSite:
         assert until < TIMEOUT_S, "the command hangs"
         while self.hosts.heap.now < until:
             self.daemon.run(STEP_S)
-            for name in self.hosts.stored().programs:
-                if name.startswith("db"):
+            for name, entry in self.hosts.stored().programs.items():
+                if name.startswith("db") and entry.record.on:
                     self._serve(name)
             try:
                 for change in self._upkeep.due(self.hosts.stored(), self.hosts.registry.read):

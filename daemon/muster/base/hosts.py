@@ -153,11 +153,13 @@ def addresses(family: int = socket.AF_UNSPEC) -> Iterator[HostAddress]:
         yield HostAddress(interface, flags, device, attributes.get(PROTOCOL, b"\0")[0])
 
 
-def hold(interface: Interface, device: int, *, lifetime_s: int, protocol: int) -> None:
+def hold(
+    interface: Interface, device: int, *, lifetime_s: int, protocol: int, scope: int = 0
+) -> None:
     """Add or renew an address. Errors: OSError."""
     # It is "preferred" for 0 s: the host uses it for no connections of its own.
     lifetime = _attribute(LIFETIME, struct.pack("=IIII", 0, lifetime_s, 0, 0))
-    body = _subject(interface, device) + lifetime + _attribute(PROTOCOL, bytes([protocol]))
+    body = _subject(interface, device, scope) + lifetime + _attribute(PROTOCOL, bytes([protocol]))
     _execute(NEW, REQUEST_ACK | CREATE_REPLACE, body)
 
 
@@ -166,11 +168,11 @@ def delete(interface: Interface, device: int) -> None:
     _execute(DELETE, REQUEST_ACK, _subject(interface, device))
 
 
-def _subject(interface: Interface, device: int) -> bytes:
+def _subject(interface: Interface, device: int, scope: int = 0) -> bytes:
     is_v6 = interface.version == 6
     prefix = interface.network.prefixlen
     family = socket.AF_INET6 if is_v6 else socket.AF_INET
-    head = SUBJECT.pack(family, prefix, NO_PROBE if is_v6 else 0, 0, device)
+    head = SUBJECT.pack(family, prefix, NO_PROBE if is_v6 else 0, scope, device)
     return head + _attribute(LOCAL, interface.packed) + _attribute(ADDRESS, interface.packed)
 
 

@@ -48,9 +48,11 @@ from muster_protocol.programs import ingress
 from muster_protocol.programs.exchange import LEASE_S, Poke, RunInstance, WorkerRenewal
 from muster_protocol.programs.orders import fitted
 from muster_protocol.programs.pacing import DECISION_PAUSE_S, pause_s
+from muster_protocol.programs.postgres.urls import with_parts
 from muster_protocol.programs.records import FENCES, PREFIX, Fence, record_bytes
 from muster_protocol.programs.terms import LeaseOffer
 from muster_protocol.scheduler.changes import NOTHING, ClusterSignal, PlannedChange
+from muster_protocol.scheduler.database_urls import authority_of
 from muster_protocol.scheduler.director import Director
 from muster_protocol.scheduler.evictions import NO_FULL_DISKS, Disks
 from muster_protocol.scheduler.fencing import UnresponsiveHost, to_try
@@ -295,8 +297,15 @@ class ProgramLeader(Agent):
 
     def _secrets(self, leadership: Leadership, run: RunInstance) -> dict[str, bytes]:
         """The contents of an instance's secret files."""
-        secrets_id = self._stored(leadership).programs[run.name].record.secrets_id
-        return self._unsealed(leadership, run.name, run.task.secrets, secrets_id)
+        stored = self._stored(leadership)
+        secrets_id = stored.programs[run.name].record.secrets_id
+        secrets = self._unsealed(leadership, run.name, run.task.secrets, secrets_id)
+        if not features.URL_PARTS.in_cluster(self._node.cluster_version()):
+            return secrets
+        return with_parts(
+            secrets,
+            lambda url: authority_of(url, stored.databases, leadership.read, self._node.keys()),
+        )
 
     def _token(self, leadership: Leadership, name: str) -> bytes:
         """The token for a new instance of a program with `may`."""

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import abc
 import contextlib
+import socket
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
@@ -37,6 +38,7 @@ from muster.worker.host.host_command import INSTANCE_VARIABLES, Commands, Proces
 from muster.worker.host.ingress_command import ingress_command, why_no_ingress
 from muster.worker.host.postgres_command import postgres_command, why_no_postgres
 from muster.worker.host.processes import Processes
+from muster.worker.host.proxy_command import listen, proxy_command, why_no_proxy
 from muster.worker.instances import (
     NOT_STARTED,
     STOPPED_EARLY,
@@ -60,6 +62,7 @@ from muster_protocol.programs.exchange import (
     HealthChecked,
     Killed,
 )
+from muster_protocol.programs.postgres.proxies import ENTRY_IP, SUFFIX, entry_of
 from muster_protocol.programs.reasons import Plain, Reason
 from muster_protocol.programs.records import Container, Health, Task
 
@@ -101,6 +104,8 @@ class Drivers(msgspec.Struct, eq=False, kw_only=True):
         match workload := workloads.workload_of(task):
             case workloads.Postgres():
                 return PostgresDriver(self, workload)
+            case workloads.PostgresProxy():
+                return PostgresProxyDriver(self, workload)
             case workloads.Command():
                 return CommandDriver(self, workload)
             case workloads.Ingress():
@@ -238,6 +243,33 @@ class PostgresDriver(CommandDriver):
 
     def _completed(self, command: ProcessSpec, instance: OrderedInstance) -> ProcessSpec:
         return postgres_command(command, instance.run.task, self.host.commands.data_below)
+
+
+class PostgresProxyDriver(CommandDriver):
+    _listener: socket.socket
+
+    async def why_not(self, check: CheckProgram) -> Reason:
+        host = self.host
+        try:
+            command = host.commands.make(check.name, check.task, ())
+        except CannotStart as error:
+            return Plain(str(error))
+        may_have_gate = host.is_running(check.name.removesuffix(SUFFIX))
+        gate = "" if may_have_gate else host.commands.host_address
+        why_not = partial(why_no_proxy, command, entry_of(check.task), gate)
+        return Plain(await trio.to_thread.run_sync(why_not, abandon_on_cancel=True))
+
+    async def run(self, instance: OrderedInstance, log: InstanceLog) -> ExitStatus:
+        entry = entry_of(instance.run.task)
+        addresses = self.host.runner.held_addresses
+        async with (
+            addresses.of_entry(entry) if entry.host == ENTRY_IP else contextlib.nullcontext()
+        ):
+            with listen(entry) as self._listener:
+                return await super().run(instance, log)
+
+    def _completed(self, command: ProcessSpec, instance: OrderedInstance) -> ProcessSpec:
+        return with_variables(proxy_command(command, self._listener), instance)
 
 
 class UnitDriver(WorkloadDriver[workloads.Unit]):

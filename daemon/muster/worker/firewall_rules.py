@@ -15,13 +15,18 @@ Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 CHECK_TTL: Final = 255
 """Health checks send with this TTL. Unlike a packet mark, it cannot affect policy routing."""
 
+BRIDGE_PREFIXES: Final = ("podman", "cni-podman")
+"""The names of the bridges of Podman begin so."""
+
 
 class Drop(NamedTuple):
-    """The packets to drop at a hook, in both syntaxes."""
+    """The packets to drop at a hook, in both syntaxes. `spared`: exceptions that one rule of
+    iptables cannot express."""
 
     hook: str
     nft: str
     iptables: str
+    spared: tuple[str, ...] = ()
 
 
 class Accept(NamedTuple):
@@ -86,6 +91,21 @@ def closing(address: str) -> list[Drop]:
         Drop("prerouting", f'{nft} iifname != "lo"', f"{iptables} ! -i lo"),
         Drop("output", f"{nft} ip ttl < {CHECK_TTL}", f"{iptables} -m ttl --ttl-lt {CHECK_TTL}"),
     ]
+
+
+def confining(address: str, port: int) -> Iterator[Rule]:
+    """Only this host's processes and containers reach this port of a local address. The sender's
+    address would prove nothing, so the interface decides."""
+    others = " ".join(f'iifname != "{each}*"' for each in BRIDGE_PREFIXES)
+    match = f"-d {address} -p tcp --dport {port}"
+    yield Drop(
+        "input",
+        f'ip daddr {address} tcp dport {port} iifname != "lo" {others}',
+        f"{match} ! -i lo",
+        spared=tuple(f"{match} -i {each}+" for each in BRIDGE_PREFIXES),
+    )
+    for each in BRIDGE_PREFIXES:
+        yield Accept("INPUT", f"{match} -i {each}+")
 
 
 def guarding(attachment: Attachment, sources: Sequence[Network], version: int) -> Iterator[Drop]:

@@ -81,7 +81,9 @@ def iptables_script(
     them."""
     changes: dict[str, list[str]] = {"mangle": [], "filter": []}
     for hook in HOOKS:
-        rules = [f"{rule.iptables} -j DROP" for rule in drops if rule.hook == hook]
+        own = [rule for rule in drops if rule.hook == hook]
+        rules = [f"{each} -j RETURN" for rule in own for each in rule.spared]
+        rules += [f"{rule.iptables} -j DROP" for rule in own]
         if rules:
             rules.insert(0, "-m conntrack --ctstate ESTABLISHED,RELATED -j RETURN")
         parent = hook.upper()

@@ -59,7 +59,9 @@ class DatabaseRow(Result, frozen=True, kw_only=True):
     """One database. `primary`: its host, or "". `is_writable`: it has a synchronous standby, too.
     `needs_recovery`: it is not decided with which data it goes on. `is_restoring`: it waits for
     those of a backup. `problems`: the next step for each. `new_passwords`: the users whose password
-    is being changed. `sets_passwords`: the cluster does that without the help of the caller."""
+    is being changed. `sets_passwords`: the cluster does that without the help of the caller.
+    `url` leads to the servers, and `proxy_url` through their proxies; it is "" without any.
+    `cut_off_proxies`: the hosts whose proxy does not reach the primary."""
 
     name: str
     version: int
@@ -73,6 +75,8 @@ class DatabaseRow(Result, frozen=True, kw_only=True):
     problems: dict[str, str]
     new_passwords: list[str] = []
     sets_passwords: bool = False
+    proxy_url: str = ""
+    cut_off_proxies: list[str] = []
 
 
 class DatabasesResult(Result, frozen=True, kw_only=True):
@@ -102,12 +106,16 @@ class UserResult(Result, frozen=True, kw_only=True):
 
 class GiveParams(DatabaseParams, frozen=True, kw_only=True):
     """Each later declaration of `program` gets the URL of `database` as this `secret`.
-    `dry_run`: store nothing, but refuse if that would take another database from the program."""
+    `dry_run`: store nothing, but refuse if that would take another database from the program.
+    `through_proxy`: the URL of the proxies, if the database has any. `keeps_form`: unless the
+    program has a direct URL of it there."""
 
     database: Annotated[str, msgspec.Meta(pattern=SQL_NAME)]
     program: ProgramName
     secret: SecretName
     dry_run: bool = False
+    through_proxy: bool = False
+    keeps_form: bool = False
 
 
 class AwaitBackupParams(DatabaseParams, frozen=True, kw_only=True):
@@ -131,10 +139,25 @@ class ServerReportParams(DatabaseParams, frozen=True, kw_only=True):
 
 
 class ServerOrdersResult(Result, frozen=True, kw_only=True):
-    """`database` has only current reports. `hosts`: the addresses of all members, by name."""
+    """`database` has only current reports. `hosts`: the addresses of all members, by name.
+    `gate_port`: 0 if the database has no proxies."""
 
     database: Database
     hosts: dict[str, str]
+    gate_port: int = 0
+
+
+class EntryReportParams(DatabaseParams, frozen=True, kw_only=True):
+    """`is_connected`: the entry on the daemon's own host reaches a gate."""
+
+    is_connected: bool
+
+
+class EntryOrdersResult(Result, frozen=True, kw_only=True):
+    """`gates`: the IP addresses of the servers. A new `generation` may have new certificates."""
+
+    gates: list[str]
+    generation: str
 
 
 class ServerConfirmParams(DatabaseParams, frozen=True, kw_only=True):
@@ -169,10 +192,12 @@ class PatroniValue(msgspec.Struct, frozen=True):
 
 
 class PatroniKeysResult(Result, frozen=True, kw_only=True):
-    """A snapshot of all keys, each with its revision."""
+    """A snapshot of all keys, each with its revision. `leases`: the timeouts of the hosts whose
+    server has a lease, or None if no key may end early. A server without one may still run."""
 
     revision: int
     keys: dict[str, tuple[int, PatroniValue]]
+    leases: dict[str, float] | None = None
 
 
 class PatroniWriteParams(DatabaseParams, frozen=True, kw_only=True):
@@ -196,10 +221,12 @@ POSTGRES_METHODS: Final[Mapping[str, Method]] = {
     "postgres.give": Method("idempotent", DEPLOY_ALL, GiveParams, DoneResult),
     "postgres.await-backup": Method("idempotent", ADMIN, AwaitBackupParams, DoneResult),
     "postgres.found": Method("command", ADMIN, FoundParams, DoneResult),
-    # The daemon answers these only for the database's own token, and the last two for `admin`.
+    # The daemon answers these only for the database's own tokens, and the last two for `admin`.
     "patroni.report": Method("idempotent", VIEW_NAME, ServerReportParams, ServerOrdersResult),
     "patroni.confirm": Method("idempotent", VIEW_NAME, ServerConfirmParams, DoneResult),
     "patroni.secrets": Method("idempotent", VIEW_NAME, DatabaseParams, ServerSecretsResult),
+    "patroni.entry": Method("idempotent", VIEW_NAME, EntryReportParams, EntryOrdersResult),
+    "patroni.tunnel": Method("idempotent", VIEW_NAME, DatabaseParams, ServerSecretsResult),
     "patroni.keys": Method("read", VIEW_NAME, PatroniKeysParams, PatroniKeysResult),
     "patroni.write": Method("command", VIEW_NAME, PatroniWriteParams, PatroniWrittenResult),
 }

@@ -20,6 +20,7 @@ from muster_protocol.programs.members import has_same_migrations
 from muster_protocol.programs.options import ROWS
 from muster_protocol.programs.overlap import as_group
 from muster_protocol.programs.postgres.declaration import check_database
+from muster_protocol.programs.postgres.proxies import check_proxy
 from muster_protocol.programs.records import START_GRACE_S, DataRules, Program, Task, record_bytes
 from muster_protocol.programs.removal import removal_warning
 from muster_protocol.programs.routes import routed_ports
@@ -106,6 +107,7 @@ def completed(program: Program, *, name: str, files: tuple[str, ...], size: int)
     if (group := as_group(name, program)) is not program:
         return completed(group, name=name, files=files, size=size)
     check_database(name, program)
+    check_proxy(name, program)
     ingress.check_declaration(name, program)
     if program.delay_s:
         program = replace(program, delay_s=delay_of(name, program.delay_s))

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from muster_protocol.programs.ingress import CLUSTER_ADDRESS, is_ingress, is_issuer, settings_of
 from muster_protocol.programs.ports import Published, published
 from muster_protocol.programs.postgres import declaration as postgres
+from muster_protocol.programs.postgres.proxies import entry_of, is_proxy
 from muster_protocol.programs.records import Program, Task
 from muster_protocol.programs.routes import routed_ports
 from muster_protocol.types import Address, parse_interface
@@ -19,6 +20,8 @@ def claimed_ports(program: Program) -> tuple[str, ...]:
 
 
 def _database_ports(program: Program) -> list[str]:
+    if is_proxy(program):  # on all addresses, because the gate has it, too
+        return ["{0}:{0}".format(entry_of(program.task).port)]
     if not postgres.is_database(program):
         return []
     settings = postgres.settings_of(program.task)

@@ -32,6 +32,7 @@ from muster_protocol.programs.workloads import (
     Group,
     Ingress,
     Postgres,
+    PostgresProxy,
     Unit,
     workload_of,
 )
@@ -233,7 +234,7 @@ def _privilege_of(task: Task) -> str:
     match workload_of(task):
         case Unit():
             return "with a systemd unit"
-        case Postgres():
+        case Postgres() | PostgresProxy():
             return "that has the data of other programs"
         case Ingress():
             return "that serves all routes"

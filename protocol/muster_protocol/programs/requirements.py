@@ -15,6 +15,7 @@ from muster_protocol.programs.images import is_pinned, pushed_containers
 from muster_protocol.programs.ingress import is_issuer
 from muster_protocol.programs.options import ROWS
 from muster_protocol.programs.postgres.declaration import is_database
+from muster_protocol.programs.postgres.proxies import is_proxy
 from muster_protocol.programs.records import INGRESS_COMMAND, Program, Task
 from muster_protocol.programs.routes import is_wildcard, prefixes_of
 from muster_protocol.programs.slots import is_replicated
@@ -66,6 +67,7 @@ def _uses() -> Iterator[_Use]:
     yield features.WILDCARDS, "a wildcard name", lambda p: any(map(is_wildcard, prefixes_of(p)))
     yield features.FRONTS, "the ingress on every host", _belongs_to_fronts
     yield features.POSTGRES, "a database", is_database
+    yield features.DATABASE_PROXIES, "--proxy", is_proxy
     yield features.PINNED_IMAGES, "its image", lambda p: is_pinned(p.task)
     yield features.WITHHELD_ADDRESS, "--address", lambda p: _is_gated(p) and p.task.address
     yield features.CLOSED_ADDRESS, "--port", lambda p: _is_gated(p) and binds_its_address(p.task)

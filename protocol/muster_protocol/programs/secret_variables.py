@@ -5,7 +5,11 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 
+from msgspec.structs import replace
+
+from muster_protocol.base.features import URL_PARTS
 from muster_protocol.errors import UsageError
+from muster_protocol.programs.postgres.urls import with_parts
 from muster_protocol.programs.records import Container, Task
 
 
@@ -23,8 +27,13 @@ def secret_variables(container: Container, secrets: Mapping[str, bytes]) -> dict
     return variables
 
 
-def check_secret_variables(task: Task, secrets: Mapping[str, bytes]) -> None:
+def check_secret_variables(
+    task: Task, secrets: Mapping[str, bytes], cluster_version: int = 0
+) -> None:
     """Errors: UsageError if a container of this program could not get its variables."""
+    if URL_PARTS.in_cluster(cluster_version):
+        secrets = with_parts(secrets, lambda _: b"a certificate\nhas several lines")
+        task = replace(task, secrets=tuple(secrets))
     for each in (task, *task.members):
         if each.container is not None and each.container.secret_env:
             entries = task.secrets_of("") | task.secrets_of(each.name)

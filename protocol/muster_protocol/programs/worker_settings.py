@@ -4,11 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from fnmatch import fnmatchcase
+from typing import Final
 
 from muster_protocol.programs import workloads
 from muster_protocol.programs.images import repository
 from muster_protocol.programs.privileges import privileges
 from muster_protocol.programs.records import Container, Program, Task
+
+DEFAULT_USER: Final = "muster-agents"
+"""The package creates it for programs."""
 
 Entry = tuple[str, str]
 """The key of a setting, and one value of its list."""

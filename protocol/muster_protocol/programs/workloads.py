@@ -14,7 +14,8 @@ import msgspec
 from muster_protocol.programs.records import INGRESS_COMMAND, AgentCode, Container, Task
 
 POSTGRES_COMMAND: Final = ("muster-postgres",)
-"""Each worker replaces this with the module of its own installation."""
+PROXY_COMMAND: Final = "muster-postgres-proxy"
+"""Each worker replaces these with the modules of its own installation."""
 
 
 class Command(msgspec.Struct, frozen=True):
@@ -25,6 +26,10 @@ class Command(msgspec.Struct, frozen=True):
 
 class Postgres(Command, frozen=True):
     """A server of `muster postgres`. Without a case of its own, it counts as a command."""
+
+
+class PostgresProxy(Command, frozen=True):
+    """An entry of `muster postgres create --proxy`. It counts as a command, too."""
 
 
 class Unit(msgspec.Struct, frozen=True):
@@ -71,6 +76,8 @@ def workload_of(task: Task) -> Workload:
         return task.container
     if task.command == POSTGRES_COMMAND:
         return Postgres(task.command)
+    if task.command[:1] == (PROXY_COMMAND,):
+        return PostgresProxy(task.command)
     return Ingress() if task.command == INGRESS_COMMAND else Command(task.command)
 
 

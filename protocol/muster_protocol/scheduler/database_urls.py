@@ -15,6 +15,7 @@ from __future__ import annotations
 import collections
 import contextlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
@@ -28,10 +29,14 @@ from muster_protocol.programs.overlap import starting_first
 from muster_protocol.programs.postgres import urls
 from muster_protocol.programs.postgres.declaration import is_database
 from muster_protocol.programs.postgres.generations import DATABASES, Database
+from muster_protocol.programs.postgres.proxies import entry_in
 from muster_protocol.programs.records import PROGRAMS, ROLLOUTS, SECRETS, record_bytes
 from muster_protocol.scheduler.secret_files import Read, seal, unseal
 from muster_protocol.scheduler.stored import StoredPrograms, items
 from muster_protocol.store.commands import Condition, KeyValue, Put, Transaction
+
+END_OF_CERTIFICATE: Final = b"-----END CERTIFICATE-----\n"
+"""In a stored authority, the private key follows this."""
 
 
 class _Source(msgspec.Struct, frozen=True):
@@ -46,7 +51,9 @@ class _Source(msgspec.Struct, frozen=True):
         """This URL as it should be now, in the same form."""
         is_unset = self.database.new_passwords.get(url.user)
         url = url if is_unset else replace(url, password=self.passwords[url.user])
-        if self.endpoints.floating and not url.is_list:
+        if url.form == "proxy":
+            return replace(url, servers=self.endpoints.entry or url.servers)
+        if self.endpoints.floating and url.form == "address":
             return replace(url, servers=self.endpoints.floating)
         hosts = self.endpoints.hosts
         # A new host counts once its server runs: `muster postgres replace` may still take it back.
@@ -55,7 +62,7 @@ class _Source(msgspec.Struct, frozen=True):
         ]
         if not hosts.keys() >= set(self.database.hosts):  # this node may not know all members yet
             servers = [*url.servers, *(each for each in servers if each not in url.servers)]
-        return replace(url, servers=tuple(servers), is_list=True) if hosts and servers else url
+        return replace(url, servers=tuple(servers), form="hosts") if hosts and servers else url
 
 
 class _Secret(msgspec.Struct, frozen=True):
@@ -82,6 +89,17 @@ class _Secret(msgspec.Struct, frozen=True):
         return Put(
             self.item.key, seal(keys, self.item.key, self.after.text().encode(), nonce=nonce)
         )
+
+
+def authority_of(url: urls.Url, names: Iterable[str], read: Read, keys: PacketKeys) -> bytes:
+    """The CA's certificate of the database that has this URL's password; empty if none of these
+    databases has."""
+    for item in (each for name in names for each in items(read, urls.credentials_key(name))):
+        with contextlib.suppress(LocalError):  # it was sealed with another cluster's secret
+            opened = msgspec.json.decode(unseal(keys, item.key, item.value), type=urls.Credentials)
+            if opened.passwords.get(url.user) == url.password:
+                return opened.authority.partition(END_OF_CERTIFICATE)[0] + END_OF_CERTIFICATE
+    return b""
 
 
 class UrlUpdates:
@@ -117,11 +135,11 @@ class UrlUpdates:
                 yield item, unseal(self._keys, item.key, item.value)
 
     def _read_sources(self, addresses: Mapping[str, str]) -> Iterator[_Source]:
+        programs = {name: entry.record for name, entry in self._stored.programs.items()}
         for name, database in self._stored.databases.items():
-            entry = self._stored.programs.get(name)
             endpoints = urls.Endpoints()
-            if entry is not None and is_database(entry.record):
-                endpoints = urls.endpoints_of(entry.record, addresses)
+            if is_database(programs.get(name)):
+                endpoints = urls.endpoints_of(programs[name], addresses, entry_in(programs, name))
             for _, content in self._opened(items(self._read, urls.credentials_key(name))):
                 passwords = msgspec.json.decode(content, type=urls.Credentials).passwords
                 yield _Source(name, database, passwords, endpoints)

@@ -6,8 +6,9 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from muster_protocol.health.problems import Problem
-from muster_protocol.programs.postgres.declaration import is_database, is_database_address
+from muster_protocol.programs.postgres.declaration import belongs_to_database, is_database
 from muster_protocol.programs.postgres.generations import Database, Report, founding
+from muster_protocol.programs.postgres.proxies import entry_in, proxy_name
 from muster_protocol.programs.postgres.servers import (
     closed_ports,
     primary_of,
@@ -48,6 +49,19 @@ def reports_of(overview: Overview, name: str, names: Names) -> dict[str, Report]
     running = (each for each in overview.instances if each.name == name and each.epoch)
     epochs = {names.get(NodeId(each.slot), ""): each.epoch for each in running}
     return overview.databases.get(name, Database()).current(epochs)
+
+
+def cut_off_entries(overview: Overview, name: str, names: Names) -> list[str]:
+    """The hosts that take programs, but have no entry that reports a connection to the gate."""
+    if entry_in(overview.programs, name) is None:
+        return []
+    connected = overview.databases.get(name, Database()).entries
+    running = (each for each in overview.instances if each.name == proxy_name(name) and each.epoch)
+    epochs = {names.get(NodeId(each.slot), ""): each.epoch for each in running}
+    hosts = {*epochs, *(names.get(each.node, "") for each in overview.hosts if not each.is_drained)}
+    return sorted(
+        host for host in hosts if host not in epochs or connected.get(host) != epochs[host]
+    )
 
 
 def primary_first(
@@ -106,7 +120,7 @@ def objection_to_new_password(overview: Overview, holders: Collection[str]) -> O
 
 def why_not_start(stored: StoredPrograms, program: Program) -> Reason:
     """In a restored cluster, a program would fail and give up while its database is unpacked."""
-    if not stored.restoring or is_database(program) or is_database_address(program):
+    if not stored.restoring or belongs_to_database(program):
         return ""
     name = stored.restoring[0]
     return Plain(f"it waits for the restore of the database {name}, or for muster stop {name}")
@@ -216,6 +230,22 @@ def _of_servers(name: str, reports: Mapping[str, Report]) -> Iterator[Finding]:
         yield "database-disk", Severity.WARNING, text, fix
 
 
+def _of_entries(overview: Overview, name: str, names: Names, primary: str) -> Iterator[Finding]:
+    entry = entry_in(overview.programs, name)
+    if entry is None or not (hosts := cut_off_entries(overview, name, names)):
+        return
+    proxy = proxy_name(name)
+    running = {names.get(NodeId(x.slot)) for x in overview.instances if x.name == proxy and x.epoch}
+    if absent := [host for host in hosts if host not in running]:
+        text = f"the proxy of the database {name} does not run on {', '.join(absent)}"
+        fix = f"muster {'explain' if overview.programs[proxy].is_wanted else 'start'} {proxy}"
+    else:
+        text = f"the proxy of the database {name} on {', '.join(hosts)} does not reach the primary"
+        fix = f"let firewalls pass TCP port {entry.port} to {primary}"
+        fix += f", or see muster logs {name} and muster logs {proxy}"
+    yield "database-proxy", Severity.ERROR, f"{text}, so programs there cannot connect", fix
+
+
 def findings(overview: Overview, name: str, names: Names) -> Iterator[Finding]:
     """The problems of one database."""
     hosts = overview.programs[name].on
@@ -247,6 +277,8 @@ def findings(overview: Overview, name: str, names: Names) -> Iterator[Finding]:
         yield _of_refusal(name, primary, reports[primary], is_outage=True)
     elif late := [x for x in hosts if x != primary and standbys.get(x, "behind") == "behind"]:
         yield _of_late_standbys(name, late, reports, drained)
+    if primary:
+        yield from _of_entries(overview, name, names, primary)
     if users := ", ".join(sorted(user for user, each in database.new_passwords.items() if each)):
         text = f"{subject} has not set the new password of {users}, so the old one is still valid"
         yield "database-password", Severity.WARNING, text, logs

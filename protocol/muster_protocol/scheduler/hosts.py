@@ -13,12 +13,14 @@ from msgspec.structs import replace
 from muster_protocol.base import features
 from muster_protocol.programs.exchange import Fit, HostData, HostFacts, HostLoad, Phase
 from muster_protocol.programs.images import is_unresolved
+from muster_protocol.programs.postgres.proxies import is_proxy
 from muster_protocol.programs.reasons import Code, Reason, code_of
 from muster_protocol.programs.records import Allocation, Drain, Program, StoredRecord
 from muster_protocol.programs.requirements import is_too_new
 from muster_protocol.programs.wording import say
 from muster_protocol.programs.workloads import is_address
 from muster_protocol.scheduler.capacity import Memory, Shortage
+from muster_protocol.scheduler.entries import Entries
 from muster_protocol.scheduler.gpus import GpuUsage
 from muster_protocol.scheduler.placement import (
     NO_WORKER,
@@ -33,6 +35,7 @@ from muster_protocol.scheduler.placement import (
     strays,
 )
 from muster_protocol.scheduler.port_usage import PortUsage
+from muster_protocol.scheduler.stored import StoredPrograms
 from muster_protocol.scheduler.worker_sessions import ReportedWorker
 from muster_protocol.types import NodeId
 
@@ -63,6 +66,7 @@ class Hosts:
         classes: Collection[str] = (),
         gpus: GpuUsage | None = None,
         ports: PortUsage | None = None,
+        entries: Entries | None = None,
     ) -> None:
         """`workers`: by session, only those that may get instances. `counts`: how many each node
         has. `allocations`: of the programs that are evaluated, with their names. `names`: of the
@@ -73,6 +77,7 @@ class Hosts:
         self._names = names
         self._get_memory = memory
         self._classes = classes
+        self._entries = entries or Entries(StoredPrograms())
         self._gpus = gpus or GpuUsage()
         self.ports = ports or PortUsage()
         self._by_node = {worker.node: (session, worker) for session, worker in workers.items()}
@@ -381,6 +386,13 @@ class Hosts:
         if NodeId(node) not in self._by_node:
             return ""
         host = self._candidate(NodeId(node), name, program)
+        if (
+            host.is_drained
+            and host.siblings
+            and is_proxy(program)
+            and self._entries.has_clients(node)
+        ):
+            return ""  # the other programs need their database until they have left
         if reason := excluded(program, host):
             return reason
         must_leave = is_address(program.task) or self.disk_error(node, name)
@@ -413,6 +425,11 @@ class Hosts:
         elif fit is not None and not renew.knows(features.DIGESTS) and is_unresolved(program.task):
             pulling = say(Code.PULLING)  # it has checked only the tags
             fit = Fit(name, program.version, pulling.text, cause=pulling.cause)
+
+        def fit_of(other: str, record: Program) -> Reason | None:
+            return self._candidate(node, other, record).fit
+
+        reason = None if fit is None else fit.reason or self._entries.fit(name, node, fit_of)
         return CandidateHost(
             node=node,
             name=self.name(node),
@@ -420,7 +437,7 @@ class Hosts:
             labels=renew.facts.labels,
             instances=self._weights[node] - has_one_less,
             siblings=self.instances_by_program[name, node] - has_one_less,
-            fit=fit.reason if fit is not None else None,
+            fit=reason,
             runs_unit=fit is not None and fit.runs_unit,
             is_drained=self.is_drained(node),
             has_capacity=has_one_less or self.has_capacity(node, name),

@@ -27,6 +27,7 @@ from muster_protocol.programs.conversions import CONVERSION_RECORDS, CONVERSIONS
 from muster_protocol.programs.listings import LISTED, LISTED_RECORDS, ListedPorts
 from muster_protocol.programs.member_jobs import MEMBER_JOBS, RUNS, MemberJob
 from muster_protocol.programs.postgres.generations import DATABASE_RECORDS, DATABASES, Database
+from muster_protocol.programs.postgres.proxies import is_proxy
 from muster_protocol.programs.records import (
     ALLOCATIONS,
     CLUSTER,
@@ -282,6 +283,8 @@ class PendingPrograms:
         tasks = ((name, each.record.task) for name, each in stored.programs.items())
         names.update((name, None) for name, task in tasks if task.address or task.data)
         names.update((name, None) for name, _ in stored.jobs)  # their runs come due
+        if stored.drains:  # a proxy leaves its host after all other programs
+            names.update((name, None) for name, x in stored.programs.items() if is_proxy(x.record))
         names.update(dict.fromkeys(PARTS if stored.conversion else ()))
         if not names:
             return replace(stored, programs={}, allocations={}, moves={})

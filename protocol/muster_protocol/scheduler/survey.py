@@ -6,6 +6,7 @@ from collections.abc import Container, Mapping
 
 from muster_protocol.programs.exchange import InstanceState, Phase
 from muster_protocol.scheduler.capacity import MemoryHistory
+from muster_protocol.scheduler.entries import Entries
 from muster_protocol.scheduler.held import HeldInstances
 from muster_protocol.scheduler.hosts import Hosts
 from muster_protocol.scheduler.outcome import Outcome
@@ -77,6 +78,7 @@ class Survey:
             classes=self.held_in(stored).classes,
             gpus=self.held_in(stored).gpus,
             ports=PortUsage(self._ports, outcome.port_targets),
+            entries=Entries(stored),
         )
 
     def states(

@@ -39,6 +39,7 @@ from muster_protocol.programs.orders import Orders
 from muster_protocol.programs.reasons import Code, Reason
 from muster_protocol.programs.records import Task
 from muster_protocol.programs.wording import say
+from muster_protocol.programs.workloads import PostgresProxy, workload_of
 from muster_protocol.worker.tracked import RunningInstances, TrackedInstance
 
 
@@ -98,6 +99,12 @@ class Instances:
             instance.kill_at = min(instance.kill_at, by)
         instance.was_asked_to_stop = True
         instance.why = instance.why or why
+
+    def stop_all(self, now: float) -> None:
+        """The proxies of databases come last, because the others need them while they stop."""
+        others = [x for x in self.running if not isinstance(workload_of(x.run.task), PostgresProxy)]
+        for instance in others or list(self.running):
+            self.stop(instance, now)
 
     def _fail(self, instance: TrackedInstance, now: float, reason: Reason) -> None:
         """Stop an instance that does not do what it should. That counts as a failure."""

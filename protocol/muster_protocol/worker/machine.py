@@ -160,6 +160,8 @@ class WorkerMachine:
             self._take_for_instance(event, now)
         elif not isinstance(event, DeadlineReached):
             self._take_for_host(event, now)
+        if self._host.is_leaving:
+            self._instances.stop_all(now)
         self._enforce_lease(now)
         self._beat_for_observers(now)
         self._keep_agents(now)
@@ -236,8 +238,6 @@ class WorkerMachine:
                 self._session.orders.checks.repeat_all(now)
             case StopRequested():
                 host.is_leaving = True
-                for instance in self._instances.running:
-                    self._instances.stop(instance, now)
             case _:
                 assert_never(event)
         host.has_news |= not isinstance(event, Measured | Fit)  # these two come all the time

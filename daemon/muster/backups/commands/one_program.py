@@ -40,9 +40,8 @@ from muster_protocol.programs.agent_names import program_of_key
 from muster_protocol.programs.declare import renamed
 from muster_protocol.programs.dependencies import stored_files
 from muster_protocol.programs.postgres.declaration import (
-    address_name,
+    companion_kinds,
     is_database,
-    is_database_address,
 )
 from muster_protocol.programs.records import (
     CODE,
@@ -146,8 +145,8 @@ class _Restore:
         if rollout := open_rollouts(self._state, self.manifest).get(name):
             self._context.terminal.note(rollout.note)
             programs[name] = rollout.good or saved[name]
-        if is_database_address(saved.get(holder := address_name(name))):
-            programs[holder] = saved[holder]
+        kinds = companion_kinds(name).items()
+        programs |= {each: saved[each] for each, is_ours in kinds if is_ours(saved.get(each))}
         if pools.is_pool(saved[name].task) and (queue := pools.queue_name(name)) in saved:
             programs[queue] = saved[queue]
         others = (each for each in fronts.companions(name) if each in saved)

@@ -55,6 +55,7 @@ from muster_protocol.base.wire.diagnosis import FINE
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.errors import UsageError
 from muster_protocol.programs import ingress
+from muster_protocol.programs.worker_settings import DEFAULT_USER
 from muster_protocol.store.bootstrap import Bootstrap, BootstrapRecord, CandidatesSeen
 from muster_protocol.text import toml_value
 from muster_protocol.types import Address, parse_address
@@ -71,9 +72,6 @@ POLL_INTERVAL_S: Final = 0.3
 PROGRAMS: Final = "to let the cluster run programs here: systemctl enable --now muster-worker"
 
 WORKER: Final = "muster-worker"
-
-DEFAULT_USER: Final = "muster-agents"
-"""The package creates it for programs."""
 
 BOOTED: Final = Path("/run/systemd/system")
 """This directory exists if systemd runs the host: sd_booted(3)."""

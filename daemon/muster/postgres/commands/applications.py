@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
 from muster.control.cli import render
@@ -25,7 +26,8 @@ from muster_protocol.control.verdicts import is_new
 from muster_protocol.errors import UsageError
 from muster_protocol.programs.plans import basis_of
 from muster_protocol.programs.records import NAME, Program
-from muster_protocol.programs.workloads import has_own_process
+from muster_protocol.programs.worker_settings import DEFAULT_USER
+from muster_protocol.programs.workloads import has_own_process, is_host_process
 
 if TYPE_CHECKING:
     import argparse
@@ -74,6 +76,8 @@ def check_database_name(name: str) -> None:
 def _check_options(args: argparse.Namespace, secret: str) -> None:
     if not args.programs and (args.new_password or args.replace or args.secret is not None):
         raise UsageError("--secret, --replace and --new-password have no effect without --for")
+    if args.direct and not args.programs:
+        raise UsageError("--direct has no effect without --for")
     check_database_name(args.database)
     for name in (*args.programs, secret):
         if not re.match(NAME, name):
@@ -124,17 +128,41 @@ def add(args: argparse.Namespace, context: Context) -> int:
         row = servers.until(context, args.name, lambda each: each.is_writable)
         servers.run_beside(context, row, row.primary, PSQL, pieces=[script.encode()])
         given += user.holders
+    form = {}  # an earlier daemon knows neither field
+    if row.proxy_url and not args.direct:
+        form = {"through_proxy": True, "keeps_form": args.new_password}
     for name, each in dict.fromkeys(given):
-        context.client.call("postgres.give", program=name, secret=each, **which)
+        context.client.call("postgres.give", program=name, secret=each, **which, **form)
     programs = declared_programs(context)
     for name in dict.fromkeys(name for name, _ in given):
         if not _deploy_again(context, name, programs.get(name)):
             context.terminal.note(f"{name} gets the secret when you deploy it")
     _await_restarts(context, [*args.programs, *(name for name, _ in user.holders)], before)
+    for warning in shared_users(programs, args.programs):
+        context.terminal.note(warning)
     owners = ", ".join(args.programs)
     message = f"the URL of the database {args.database} is the secret {secret} of {owners}"
     context.show(DoneResult(message=message), render.done)
     return Exit.OK
+
+
+def shared_users(programs: Mapping[str, Program], owners: Sequence[str]) -> Iterator[str]:
+    """A warning for each owner whose secrets other programs can read. One that does not exist yet
+    is expected to get the default user."""
+
+    def users(program: Program) -> set[str]:
+        tasks = filter(is_host_process, (program.task, *program.task.members))
+        return {each.user or DEFAULT_USER for each in tasks}
+
+    others = {x: each for x, each in programs.items() if x not in owners}
+    for name in owners:
+        own = users(programs[name]) if name in programs else {DEFAULT_USER}
+        if readers := [x for x, each in others.items() if own & users(each)]:
+            case = "runs" if name in programs else "would run without --user"
+            yield (
+                f"{name} {case} as the same Unix user as {', '.join(readers)}, which can then read "
+                f"its password: give {name} a --user of its own, or run it in a container"
+            )
 
 
 def _is_set_by_cluster(context: Context, row: DatabaseRow, user: str) -> bool:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import getpass
+import ipaddress
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -17,11 +18,15 @@ from muster.postgres.commands import operating, servers
 from muster.scheduler.commands import retries, waiting
 from muster.scheduler.commands.verdicts import until_up
 from muster_protocol.errors import UsageError
+from muster_protocol.programs import ingress
 from muster_protocol.programs.plans import basis_of
 from muster_protocol.programs.postgres import declaration as d
+from muster_protocol.programs.postgres import proxies
 from muster_protocol.programs.reasons import Code, code_of
 from muster_protocol.programs.records import DECODERS, PROGRAMS, Program
+from muster_protocol.programs.workloads import PROXY_COMMAND
 from muster_protocol.scheduler.placement import NO_WORKER, is_awaited
+from muster_protocol.types import Address
 
 if TYPE_CHECKING:
     import argparse
@@ -68,32 +73,104 @@ def create(args: argparse.Namespace, context: Context) -> int:
     name = args.name
     context.require("postgres.user")
     present = declared_programs(context)
-    for each, is_ours in ((name, d.is_database), (d.address_name(name), d.is_database_address)):
+    kinds = {name: d.is_database, **d.companion_kinds(name)}
+    if not args.proxy and args.proxy_port is None:
+        del kinds[proxies.proxy_name(name)]
+    for each, is_ours in kinds.items():
         if each in present and not is_ours(present[each]):
             raise Conflict(f"there is another program {each!r}", "choose another name")
     before = present.get(name)
     programs = _changed(args, before) if before else _new(args, context)
+    _check_network(args, context, programs[name], before)
+    proxy = _proxy(args, context, programs[name], present)
     plans = [
         declare(context, key, each, replaces=present.get(key), dry_run=True)
-        for key, each in programs.items()
+        for key, each in (programs | proxy).items()
     ]
+    is_new_proxy = bool(proxy.keys() - present.keys())
     if before is None:
         on = _fitting_hosts(context, name, programs[name], needs_all=bool(args.on))
         programs = {key: replace(each, on=on) for key, each in programs.items()}
-    elif any(plan.changes for plan in plans) and not args.replace:
+    elif (is_new_proxy or any(plan.changes for plan in plans)) and not args.replace:
         raise Conflict(f"the database {name} has other options", "add --replace to change them")
+    if is_new_proxy:
+        user = programs[name].task.user
+        proxy = {key: _with_fitting_user(context, key, each, user) for key, each in proxy.items()}
     if declare(context, name, programs.pop(name), replaces=before).restarts:
         until_up(context, name)
     if not programs and d.address_name(name) in present:
         retries.end(context, "programs.remove", d.address_name(name))
-    for key, program in programs.items():
+    for key, program in (programs | proxy).items():
         declare(context, key, program, replaces=present.get(key))
-    row = servers.until(context, name, servers.is_complete)
+    servers.until(context, name, servers.is_complete)
+    for key in proxy:
+        until_up(context, key)
+    row = servers.until(context, name, lambda x: servers.is_complete(x) and not x.cut_off_proxies)
     for key in programs:
         until_address_follows(context, key, row.primary)
     code = operating.show(context, row)
     context.terminal.note(f"next: muster postgres add {name} DATABASE --for PROGRAM")
     return code
+
+
+def _check_network(
+    args: argparse.Namespace, context: Context, program: Program, before: Program | None
+) -> None:
+    """Hosts reach a floating address from their own address in its network. The servers admit only
+    those that the cluster uses. Errors: UsageError, but only for a new address without proxies."""
+    settings = d.settings_of(program.task)
+    if not settings.address:
+        return
+    network = ipaddress.ip_interface(settings.address).network
+    members = (x.address.rpartition(":")[0].strip("[]") for x in context.requests.members().members)
+    admitted = [ipaddress.ip_network(each) for each in (*members, *settings.allow)]
+    if network.num_addresses == 1 or any(
+        x.overlaps(network) for x in admitted if x.version == network.version
+    ):
+        return
+    reason = f"the cluster does not use the network of {settings.address}, so the servers would "
+    reason += f"refuse its hosts there: add --allow {network}, or --allow for each host's address"
+    is_new = before is None or d.settings_of(before.task).address != settings.address
+    if is_new and not args.proxy:
+        raise UsageError(reason)
+    context.terminal.note(reason)
+
+
+def _proxy(
+    args: argparse.Namespace, context: Context, database: Program, present: Mapping[str, Program]
+) -> dict[str, Program]:
+    """The program of the proxies by its name, if there is to be one. Errors: UsageError."""
+    name = proxies.proxy_name(args.name)
+    settings = d.settings_of(database.task)
+    before = proxies.entry_in(present, args.name)
+    if not (args.proxy or before):
+        if args.proxy_port is not None:
+            raise UsageError("--proxy-port has no effect without --proxy")
+        return {}
+    port = args.proxy_port or (before.port if before else settings.port + proxies.PORT_OFFSET)
+    if port >= 2**16 or port in (settings.port, settings.patroni_port):
+        raise UsageError(f"the proxies cannot have port {port}: name another --proxy-port")
+    if before is not None:
+        command = PROXY_COMMAND, str(Address(before.host, port))
+        task = replace(present[name].task, command=command)
+        return {name: replace(present[name], task=task, is_wanted=True)}
+    member = context.requests.members().members[0].address.rpartition(":")[0]
+    entry = Address(proxies.entry_ip(member), port)
+    return {name: proxies.declaration(args.name, entry, user=database.task.user)}
+
+
+def _with_fitting_user(context: Context, name: str, proxy: Program, fallback: str) -> Program:
+    """The proxies run on every host, also on one without the database's user. But `muster join`
+    allows that of the ingress. Errors: NotDone."""
+    hosts = [each.name for each in context.client.programs.list().hosts if not each.is_drained]
+    failures = []
+    for user in (ingress.USER, fallback):
+        program = replace(proxy, task=replace(proxy.task, user=user))
+        if not (lacks := _lacks_for(context, name, program, hosts)):
+            return program
+        failures.append(lacks)
+    # The user that more hosts accept is the one whose reasons are worth reading.
+    raise _unfit(min(reversed(failures), key=len))
 
 
 def until_address_follows(context: Context, name: str, host: str) -> None:
@@ -162,17 +239,24 @@ def _newest_version() -> int:
 def _fitting_hosts(
     context: Context, name: str, program: Program, *, needs_all: bool
 ) -> tuple[str, ...]:
-    """Hosts check only what is declared, so this declares it for a moment. Errors: NotDone."""
+    """Errors: NotDone."""
     needed = len(program.on) if needs_all or _former_hosts(context, name) else d.SERVERS_MIN
-    declare(context, name, replace(program, is_wanted=False), replaces=None)
-    try:
-        lacks = _lacks(context, name, program.on)
-    finally:
-        retries.end(context, "programs.remove", name)
+    lacks = _lacks_for(context, name, program, program.on)
     fitting = tuple(host for host in program.on if host not in lacks)
     if len(fitting) < needed:
         raise _unfit(lacks)
     return fitting[:needed]
+
+
+def _lacks_for(
+    context: Context, name: str, program: Program, hosts: Sequence[str]
+) -> dict[str, str]:
+    """Hosts check only what is declared, so this declares it for a moment."""
+    declare(context, name, replace(program, is_wanted=False), replaces=None)
+    try:
+        return _lacks(context, name, hosts)
+    finally:
+        retries.end(context, "programs.remove", name)
 
 
 def _lacks(context: Context, name: str, hosts: Sequence[str]) -> dict[str, str]:
@@ -207,6 +291,8 @@ def replace_host(args: argparse.Namespace, context: Context) -> int:
     if args.old not in before or args.old == args.new or len(after) < d.SERVERS_MIN:
         raise UsageError(f"{name} runs on {', '.join(before)}: name one of them, and another host")
     servers.server(row, row.primary)  # without a primary, OLD may have the newest commits
+    if args.new in row.cut_off_proxies:  # it could not run a gate either
+        raise waiting.NotDone(f"the proxy on {args.new} does not work", "muster postgres status")
     holders = [each for each in [d.address_name(name)] if d.is_database_address(present.get(each))]
 
     def place(on: Sequence[str]) -> None:

@@ -7,6 +7,7 @@ import argparse
 from muster.control.cli.context import Context, Exit
 from muster.control.cli.render import Block, Styled, Table
 from muster.postgres.commands import servers
+from muster.postgres.server.gate import WITHDRAWN
 from muster.scheduler.commands import exec as exec_command
 from muster.scheduler.commands.waiting import NotDone
 from muster_protocol.control.postgres import DatabaseRow, DatabasesResult
@@ -46,7 +47,7 @@ def _view(result: DatabasesResult) -> list[Block]:
             Styled(title, "good" if _is_usable(row) else "bad"),
             Table(["HOST", "ROLE", "REPLICATION", "TIMELINE", "NOTE"], cells),
             *(line for text, fix in row.problems.items() for line in (text, f"  next: {fix}")),
-            row.url,
+            *([row.proxy_url, f"with --direct: {row.url}"] if row.proxy_url else [row.url]),
         ]
     return blocks or ["there is no database: muster postgres create NAME makes one"]
 
@@ -77,7 +78,9 @@ def switchover(args: argparse.Namespace, context: Context) -> int:
         reason = f"{row.name} has no synchronous standby that could take over"
         raise NotDone(reason, "muster postgres status")
     successor = next(each.node for each in row.servers if each.replication == "synchronous")
-    argv = "patronictl", "switchover", "--force", "--candidate", successor
+    argv = ["patronictl", "switchover", "--force", "--candidate", successor]
+    if row.proxy_url:  # the checkpoint comes first, because new connections wait afterwards
+        argv = ["sh", "-c", f'psql -Xqc CHECKPOINT && exec {WITHDRAWN} "$@"', "sh", *argv]
     output = servers.run_beside(context, row, row.primary, argv)
     try:  # patronictl exits with 0 after a refusal, too
         after = servers.until(context, row.name, lambda x: x.is_writable and x.primary == successor)

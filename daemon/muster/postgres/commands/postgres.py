@@ -13,9 +13,9 @@ if TYPE_CHECKING:
     import argparse
 
 EXAMPLES = """
-muster postgres create db --address 192.0.2.90/24   # three servers under Patroni
-muster postgres add db shop --for web               # web gets the secret database-url
-muster postgres load db shop shop.dump              # all of a dump, or nothing
+muster postgres create db --proxy        # three servers under Patroni, behind one URL
+muster postgres add db shop --for web    # web gets the secret database-url
+muster postgres load db shop shop.dump   # all of a dump, or nothing
 muster postgres status
 muster postgres psql db -- shop
 muster postgres ctl db -- edit-config --pg work_mem=16MB --force
@@ -60,6 +60,11 @@ def _arguments(parser: Parser) -> None:
 
 
 def _create_arguments(parser: Parser) -> None:
+    parser.add_argument(
+        "--proxy",
+        action="store_true",
+        help="run HAProxy on all hosts, so that one plain URL follows the primary",
+    )
     several = {"type": names, "action": "extend"}
     options: dict[str, tuple[str, str, dict[str, Any]]] = {
         "address": ("A/P", "floating IP that follows the primary", {}),
@@ -67,6 +72,11 @@ def _create_arguments(parser: Parser) -> None:
         "allow": ("NETWORK", "also accept clients from here (repeatable)", {"action": "append"}),
         "port": ("PORT", "port of PostgreSQL (default: 5432)", {"type": port_number}),
         "patroni-port": ("PORT", "port of Patroni's API (default: 8008)", {"type": port_number}),
+        "proxy-port": (
+            "PORT",
+            "port of the proxies (default: 1000 above that of PostgreSQL)",
+            {"type": port_number},
+        ),
         "pg-version": (
             "N",
             "major version (default: the newest in /usr/lib/postgresql)",
@@ -95,6 +105,9 @@ def _add_arguments(parser: Parser) -> None:
     parser.add_argument("--secret", help="name of the secret (default: database-url)")
     parser.add_argument(
         "--replace", action="store_true", help="also if that secret has another database's URL"
+    )
+    parser.add_argument(
+        "--direct", action="store_true", help="give the URL of the servers, and not of the proxies"
     )
     parser.add_argument(
         "--locale", metavar="TAG", help="sort text as in this ICU locale (default: by code point)"

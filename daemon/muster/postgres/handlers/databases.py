@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -11,6 +12,7 @@ from muster.postgres.handlers.stored import StoredDatabase, no_database
 from muster.scheduler.handlers.given_secrets import given_key
 from muster.scheduler.handlers.leader import LeaderHandlers
 from muster_protocol.base import features
+from muster_protocol.base.wire.membership import MemberState
 from muster_protocol.control import postgres as p
 from muster_protocol.control.bases import DoneResult
 from muster_protocol.control.connection import TEMPORARY
@@ -18,13 +20,22 @@ from muster_protocol.errors import LocalError, Refused
 from muster_protocol.programs.postgres import generations as g
 from muster_protocol.programs.postgres import urls
 from muster_protocol.programs.postgres.declaration import is_database, settings_of
+from muster_protocol.programs.postgres.proxies import entry_in
 from muster_protocol.programs.postgres.servers import closed_ports, primary_of, standbys_of
 from muster_protocol.programs.records import DECODERS, PROGRAMS, SECRETS, Program, secret_key
-from muster_protocol.scheduler.databases import findings, objection_to_new_password, reports_of
+from muster_protocol.scheduler.databases import (
+    cut_off_entries,
+    findings,
+    objection_to_new_password,
+    reports_of,
+)
 from muster_protocol.scheduler.overview import Overview
 from muster_protocol.scheduler.secret_files import unseal
 from muster_protocol.store.commands import KeyValue, Put
-from muster_protocol.types import NodeId
+from muster_protocol.types import Address, NodeId
+
+UNREACHABLE: Final = "this former primary is unreachable"
+"""Its last report counts as long as its lease, which a pause of failovers prolongs."""
 
 
 class DatabaseHandlers(LeaderHandlers):
@@ -55,12 +66,17 @@ class DatabaseHandlers(LeaderHandlers):
         primary = primary_of(reports)
         standbys = standbys_of(reports)
         own = sorted((x for x in overview.instances if x.name == name), key=lambda x: x.epoch)
+        alive = [each.name for each in self._node.members() if each.state is MemberState.ALIVE]
         instances = {names.get(NodeId(each.slot)): each for each in own}
 
         def server(host: str) -> p.ServerRow:
             if (report := reports.get(host)) is None:
                 note = instances[host].note if host in instances else ""
                 return p.ServerRow(node=host, role="down", note=note)
+            if report.role == "primary" and host != primary:
+                if host not in alive:
+                    return p.ServerRow(node=host, role="down", note=UNREACHABLE)
+                report = replace(report, role="starting", note="it is no longer the primary")
             return p.ServerRow(
                 node=host,
                 role=report.role,
@@ -74,10 +90,12 @@ class DatabaseHandlers(LeaderHandlers):
 
         found = findings(overview, name, names) if program.is_wanted else ()
         has_feature = features.CURRENT_URLS.in_cluster(self._node.cluster_version())
+        endpoints = self._endpoints(program, entry_in(overview.programs, name))
+        direct, proxied = (endpoints.url("DATABASE", "", is_direct=x) for x in (True, False))
         return p.DatabaseRow(
             name=name,
             version=settings_of(program.task).version,
-            url=self._endpoints(program).url("DATABASE", "").text("USER"),
+            url=direct.text("USER"),
             primary=primary,
             servers=list(map(server, program.on)),
             is_writable="synchronous" in standbys.values(),
@@ -87,10 +105,12 @@ class DatabaseHandlers(LeaderHandlers):
             problems={text: fix for _, _, text, fix in found},
             new_passwords=list(database.new_passwords),
             sets_passwords=reports[primary].sets_passwords if primary else has_feature,
+            proxy_url=proxied.text("USER") if endpoints.entry else "",
+            cut_off_proxies=cut_off_entries(overview, name, names),
         )
 
-    def _endpoints(self, program: Program) -> urls.Endpoints:
-        return urls.endpoints_of(program, urls.member_addresses(self._node.members()))
+    def _endpoints(self, program: Program, entry: Address | None) -> urls.Endpoints:
+        return urls.endpoints_of(program, urls.member_addresses(self._node.members()), entry)
 
     async def postgres_user(self, params: p.UserParams, caller: Caller) -> p.UserResult:
         stored = StoredDatabase(self._node, params.name)
@@ -110,13 +130,23 @@ class DatabaseHandlers(LeaderHandlers):
         stored = StoredDatabase(self._node, params.name)
         await stored.read()
         if params.dry_run:
+            stem = params.secret.removesuffix("-url")
+            twin = stem if stem != params.secret else f"{stem}-url"
+            if await stored.records.read(given_key(params.program, twin)):
+                reason = f"the secret {twin} of {params.program} has {stem}-password, too"
+                raise Refused("conflict", f"{reason}: name another --secret")
             if await self._has_other_url(stored, params):
                 reason = f"{params.program} has another database in its secret {params.secret}"
                 raise Refused("conflict", f"{reason}: name another --secret, or add --replace")
             return DoneResult(message="")
         self._audit.command(caller, "postgres add", {"program": params.program, "database": user})
         password = (await stored.credentials([user])).passwords[user]
-        url = self._endpoints(stored.program).url(user, password)
+        endpoints = self._endpoints(stored.program, stored.entry)
+        is_direct = not params.through_proxy or await self._stays_direct(stored, params)
+        url = endpoints.url(user, password, is_direct=is_direct)
+        while url.form == "proxy" and params.program not in (await stored.read()).proxied:
+            proxied = *stored.database.proxied, params.program
+            await stored.store(replace(stored.database, proxied=proxied))  # or somebody was faster
         key = given_key(params.program, params.secret)
         if stored.changes_passwords:
             await self._keep_former(stored, params)
@@ -126,6 +156,13 @@ class DatabaseHandlers(LeaderHandlers):
             # Such a server confirms nothing. The caller has set the password before this request.
             await stored.confirm({user: stored.database.new_passwords.get(user, "")})
         return DoneResult(message=f"{params.program} gets the URL as its secret {params.secret}")
+
+    async def _stays_direct(self, stored: StoredDatabase, params: p.GiveParams) -> bool:
+        given = await stored.records.read(given_key(params.program, params.secret))
+        url = self._opened(given) if given and params.keeps_form else None
+        return bool(
+            url and url.form != "proxy" and await self._is_url_of(stored, params.database, url)
+        )
 
     async def _keep_former(self, stored: StoredDatabase, params: p.GiveParams) -> None:
         """Earlier versions of the program keep their right to the database that it has had."""
@@ -166,7 +203,7 @@ class DatabaseHandlers(LeaderHandlers):
         """A database stays the same while either its password or one of its addresses does."""
         if url.user != database:
             return False
-        is_here = self._endpoints(stored.program).are_in(url)
+        is_here = self._endpoints(stored.program, stored.entry).are_in(url)
         return is_here or url.password == (await stored.credentials([])).passwords.get(database)
 
     async def postgres_await_backup(
@@ -176,7 +213,8 @@ class DatabaseHandlers(LeaderHandlers):
         self._audit.command(caller, "restore", {"program": params.name})
         config = Put(g.patroni_key(params.name, "", g.CONFIG_KEY), params.config)
         while True:  # again if somebody else was faster
-            ended = g.Database(cluster=(await stored.read()).cluster, has_begun=True)
+            before = await stored.read()
+            ended = g.Database(cluster=before.cluster, has_begun=True, proxied=before.proxied)
             awaiting = replace(ended, awaits_backup=True, holds_programs=params.holds_programs)
             if await stored.store(awaiting, *([config] if params.config else [])):
                 return DoneResult(message=f"{params.name} waits for its backup")

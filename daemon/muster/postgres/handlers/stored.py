@@ -18,17 +18,20 @@ from muster_protocol.control.postgres import PatroniValue
 from muster_protocol.errors import LocalError, Refused
 from muster_protocol.programs.postgres import generations as g
 from muster_protocol.programs.postgres.declaration import is_database
+from muster_protocol.programs.postgres.proxies import entry_in
 from muster_protocol.programs.postgres.urls import Credentials, credentials_key
 from muster_protocol.programs.records import (
     ALLOCATIONS,
     DECODERS,
     PROGRAMS,
+    SESSIONS,
     Program,
     allocation_key,
     record_bytes,
 )
 from muster_protocol.scheduler.secret_files import NONCE_BYTES, seal, unseal
 from muster_protocol.store.commands import Condition, Delete, Put, Transacted, Transaction
+from muster_protocol.types import Address
 
 PATRONI_CONFIG: Final = {
     "ttl": 20,  # the least that Patroni accepts
@@ -69,6 +72,8 @@ class StoredDatabase:
     """One database, as one request has read it. Errors of all methods: as `StoredRecords`."""
 
     program: Program
+    entry: Address | None
+    """Where its proxies listen, if it has any."""
     database: g.Database
 
     def __init__(self, node: ProgramHandlerContext, name: str) -> None:
@@ -84,11 +89,15 @@ class StoredDatabase:
         self._revision = entry.revision if entry else 0
         stored = g.DATABASE_RECORDS.decode(entry.value) if entry else g.Database()
         self.database = stored.in_cluster(self._node.cluster_identity.cluster)
-        for item in await self.records.list_again(PROGRAMS + self._name):
-            self.program = DECODERS[PROGRAMS].decode(item.value)
-            if item.key == PROGRAMS + self._name and is_database(self.program):
-                return self.database
-        raise no_database(self._name)
+        programs = {
+            item.key.removeprefix(PROGRAMS): DECODERS[PROGRAMS].decode(item.value)
+            for item in await self.records.list_again(PROGRAMS + self._name)
+        }
+        if not is_database(programs.get(self._name)):
+            raise no_database(self._name)
+        self.program = programs[self._name]
+        self.entry = entry_in(programs, self._name)
+        return self.database
 
     @property
     def changes_passwords(self) -> bool:
@@ -96,14 +105,26 @@ class StoredDatabase:
         is_in_use = any(each.sets_passwords for each in self.database.reports.values())
         return is_in_use or features.CURRENT_URLS.in_cluster(self._node.cluster_version())
 
-    async def epochs(self) -> dict[str, int]:
-        """Those of its running instances, by host."""
+    async def epochs(self, program: str = "") -> dict[str, int]:
+        """Those of its running instances, or of another program's, by host."""
         names = self._node.names()
         return {
             names.get(allocation.node, ""): item.revision
-            for item in await self.records.list_again(allocation_key(self._name, ""))
+            for item in await self.records.list_again(allocation_key(program or self._name, ""))
             if (allocation := DECODERS[ALLOCATIONS].decode(item.value)).session
         }
+
+    async def leases(self) -> dict[str, float]:
+        """How long the host of each running instance may be silent."""
+        names = self._node.names()
+        timeouts = {}
+        for item in await self.records.list_again(allocation_key(self._name, "")):
+            allocation = DECODERS[ALLOCATIONS].decode(item.value)
+            if allocation.session:
+                for each in await self.records.list_again(SESSIONS + allocation.session):
+                    terms = DECODERS[SESSIONS].decode(each.value).terms
+                    timeouts[names.get(allocation.node, "")] = terms.timeout_s
+        return timeouts
 
     async def store(
         self, database: g.Database, *changes: Put | Delete, guards: Sequence[Condition] = ()
@@ -113,12 +134,26 @@ class StoredDatabase:
             return True
         conditions = Condition(self._key, "revision", "=", self._revision), *guards
         put = Put(self._key, record_bytes(database))
-        result = await self.records.execute(Transaction(conditions, (put, *changes)))
+        if is_stored := await self.transact(conditions, put, *changes):
+            self.database = database
+        return is_stored
+
+    async def transact(self, conditions: Sequence[Condition], *changes: Put | Delete) -> bool:
+        """False if a condition fails."""
+        result = await self.records.execute(Transaction(tuple(conditions), changes))
         if not isinstance(result, Transacted):
             raise as_error(result, self._key)
-        if result.succeeded:
-            self.database = database
         return result.succeeded
+
+    async def patroni_keys(self) -> dict[str, tuple[int, PatroniValue]]:
+        """Those of its generation, each with its revision."""
+        prefix = f"{g.PATRONI}{self._name}/"
+        keys = {}
+        for item in await self.records.list_again(prefix):
+            key = item.key.removeprefix(prefix).partition("/")[2]
+            if item.key == g.patroni_key(self._name, self.database.generation, key):
+                keys[key] = item.revision, msgspec.json.decode(item.value, type=PatroniValue)
+        return keys
 
     async def found(self, founding: g.Founding) -> bool:
         """Begin a generation, whose keys replace the earlier ones. False after a lost race."""
@@ -144,6 +179,16 @@ class StoredDatabase:
             put = self._put_passwords(before, made)
             if not made or await self.records.write(put.key, put.value, expected=revision):
                 return replace(before, passwords=before.passwords | made)
+
+    async def proxy_authority(self) -> bytes:
+        """The first proxy that asks for a certificate makes it."""
+        while True:  # again if somebody else was faster
+            revision, before = await self._read_credentials()
+            if before.proxy_authority:
+                return before.proxy_authority
+            made = new_authority(self._name, wall=self._node.clock.wall())
+            put = self._put_passwords(replace(before, proxy_authority=made), {})
+            await self.records.write(put.key, put.value, expected=revision)
 
     async def change_password(self, user: str, *, is_new: bool) -> str:
         """Store a user's password, together with the order to set it. Returns its verifier."""

@@ -22,6 +22,7 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 from muster.postgres.server.keys import Keys, Unmet
 from muster_protocol.control.postgres import PatroniValue
 from muster_protocol.errors import MusterError
+from muster_protocol.programs.postgres.succession import why_not_write
 from muster_protocol.programs.postgres.supervision import messages as m
 
 NAMESPACE: Final = "muster"
@@ -86,7 +87,8 @@ class Adapter(socketserver.ThreadingTCPServer):
     def write(
         self, key: str, value: PatroniValue | None, asked: Mapping[str, str]
     ) -> tuple[dict[str, Any], int]:
-        _, before = self.keys.newest.keys.get(key, (0, None))
+        keys = self.keys
+        _, before = keys.newest.keys.get(key, (0, None))
         index = int(asked.get("prevIndex", 0))
         previous = asked.get("prevValue")
         exists = asked.get("prevExist")
@@ -99,9 +101,14 @@ class Adapter(socketserver.ThreadingTCPServer):
                 raise _Refusal(Code.EXISTS)
             elif index not in (0, revision) or previous not in (None, present.value):
                 raise _Refusal(Code.DIFFERS)
+            # The daemon would refuse it too, but Patroni takes its errors for an outage.
+            if value is not None and (reason := why_not_write(keys.listing, key, keys.node)):
+                raise _Refusal(Code.DIFFERS, reason)
 
-        revision = self.keys.update(key, value, require)
-        if value != before and key in ("leader", "sync", "history"):
+        revision = keys.update(key, value, require)
+        if key == "leader" and exists == "false":
+            self.post(m.KeyChanged(new_slots=keys.listing.slots(keys.node, only_reachable=True)))
+        elif value != before and key in ("leader", "sync", "history"):
             self.post(m.KeyChanged())
         return self._node(key, revision, value or PatroniValue("")), revision
 

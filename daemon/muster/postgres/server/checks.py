@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import socket
 import struct
 from typing import Final
@@ -70,8 +71,11 @@ class Checks:
         self._host = host
         self._password = password
 
-    def run(self, check: m.Check) -> m.Checked:
-        ports = {host: self._closed_port(address) for host, address in check.peers.items()}
+    def run(self, check: m.Check, gate_port: int = 0) -> m.Checked:
+        ports = {
+            host: self._closed_port(address) or _blocked_gate(address, gate_port)
+            for host, address in check.peers.items()
+        }
         try:
             admission = self.admission()
             replication = self._replication(check) if check.source else None
@@ -170,3 +174,15 @@ def _why_no_login(*options: str, **variables: str) -> str:
 
 def _message(error: Exception) -> str:
     return last_error(str(error)) or str(error)
+
+
+def _blocked_gate(address: str, port: int) -> int:
+    """A standby has no gate yet, so it refuses the connection, unless a firewall is in the way.
+    Returns the port in that case, and otherwise 0."""
+    try:
+        with contextlib.suppress(ConnectionRefusedError):
+            if port:
+                socket.create_connection((address, port), REPLY_TIMEOUT_S).close()
+    except OSError:
+        return port
+    return 0

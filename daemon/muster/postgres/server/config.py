@@ -97,11 +97,18 @@ def _config(place: Place, host: str, secrets: ServerSecretsResult) -> dict[str, 
     }
 
 
-def hba_text(hosts: Iterable[str], networks: Iterable[str]) -> str:
-    """The superuser and replication are only for the cluster's hosts."""
+def hba_text(hosts: Iterable[str], networks: Iterable[str], gate: str = "") -> str:
+    """The superuser and replication are only for the cluster's hosts. `gate`: its address. Its
+    clients have come through a tunnel, so they need no TLS of their own."""
+    source = gate and ipaddress.ip_network(gate)
+    of_gate = (
+        f"host all,replication postgres,replicator {source} reject",
+        f"host all all {source} scram-sha-256",
+    )
     members = ["samehost", *sorted(str(ipaddress.ip_network(host)) for host in hosts)]
     lines = [
         "local all,replication all trust",  # only this user can reach the socket
+        *(of_gate if gate else ()),
         *(f"hostssl all,replication all {each} scram-sha-256" for each in members),
         "host all postgres,replicator all reject",
         *(f"hostssl all all {ipaddress.ip_network(x)} scram-sha-256" for x in sorted(networks)),

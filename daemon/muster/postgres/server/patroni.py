@@ -102,13 +102,24 @@ def postgres_processes(place: Place) -> list[psutil.Process]:
     return [each for each in psutil.process_iter(list(own)) if each.info == own]
 
 
+def _ready_postmaster(place: Place) -> int:
+    """Its process id if its file says that it is ready, and otherwise 0."""
+    try:
+        words = (place.data / "postmaster.pid").read_bytes().split()
+    except FileNotFoundError:
+        return 0
+    return int(words[0]) if words[-1:] == [b"ready"] and words[0].isdigit() else 0
+
+
 def is_ready(place: Place) -> bool:
     """Whether PostgreSQL should accept clients, by its own files."""
-    try:
-        says_so = (place.data / "postmaster.pid").read_bytes().split()[-1:] == [b"ready"]
-    except FileNotFoundError:
-        return False
-    return says_so and bool(postgres_processes(place))
+    return bool(_ready_postmaster(place) and postgres_processes(place))
+
+
+def has_files_of_primary(place: Place) -> bool:
+    """This is cheap, but takes any process with the postmaster's id for it. Errors: OSError."""
+    pid = 0 if (place.data / "standby.signal").exists() else _ready_postmaster(place)
+    return bool(pid) and psutil.pid_exists(pid)
 
 
 def runs_as_primary(place: Place) -> bool:

@@ -12,6 +12,7 @@ from muster.client.blocking import Client
 from muster.postgres.server import config, copies, repairs, stamps
 from muster.postgres.server.adapter import Adapter
 from muster.postgres.server.checks import Checks
+from muster.postgres.server.gate import Gate
 from muster.postgres.server.keys import REQUEST_TIMEOUT_S, Keys, listing_of
 from muster.postgres.server.observer import Observer, report_at_rest, report_of
 from muster.postgres.server.passwords import set_new_passwords
@@ -36,16 +37,19 @@ class Steps:
     _checks: Checks
 
     def __init__(
-        self, place: Place, patroni: Patroni, post: Callable[[m.SupervisorEvent], None]
+        self, place: Place, patroni: Patroni, gate: Gate, post: Callable[[m.SupervisorEvent], None]
     ) -> None:
         self._place = place
         self._patroni = patroni
+        self._gate = gate
         self._post = post
         self._client = Client(timeout_s=REQUEST_TIMEOUT_S)
         self._adapter: Adapter | None = None
         """From `Configure` until the server has ended."""
         self._at_rest: Report | None = None
         """Finding the end of the WAL is too slow for each round."""
+        self._gate_for = "", 0, ""
+        """The address, the port and the generation."""
         self.addresses: tuple[str, ...] = ()
         """Those of the cluster's hosts."""
 
@@ -88,6 +92,8 @@ class Steps:
                 self._observer.reinitialize()
             case m.SetAside():
                 copies.set_aside(self._place)
+            case m.WithdrawGate():
+                self._gate.withdraw()
             case m.Checkpoint():
                 run_tool(*PSQL, text="CHECKPOINT", timeout_s=CHECKPOINT_TIMEOUT_S)
             case _:
@@ -95,7 +101,7 @@ class Steps:
         return m.StepDone()
 
     def check(self, check: m.Check) -> m.Checked:
-        return self._checks.run(check)
+        return self._checks.run(check, self._gate.port)
 
     def _observe(self) -> m.Observed:
         place = self._place
@@ -122,7 +128,19 @@ class Steps:
         )
         if self._place.node in orders.hosts:
             self.addresses = tuple(sorted(orders.hosts.values()))
-        return m.Ordered(orders.database, orders.hosts)
+            self._configure_gate(orders)
+        return m.Ordered(orders.database, orders.hosts, has_gate=bool(orders.gate_port))
+
+    def _configure_gate(self, orders: ServerOrdersResult) -> None:
+        """A restore may bring another authority."""
+        address = orders.hosts[self._place.node]
+        wanted = address, orders.gate_port, orders.database.generation
+        if wanted != self._gate_for:
+            files = {}
+            if orders.gate_port:
+                files = self._client.call("patroni.tunnel", name=self._place.name).files
+            self._gate.configure(address, orders.gate_port, files)
+            self._gate_for = wanted
 
     def _prepare(self, database: Database) -> m.Prepared:
         place = self._place

@@ -19,6 +19,7 @@ from typing import Final
 from muster.base.atomic_files import replacing, sync_directory
 from muster.base.lease_timer import LeaseTimer
 from muster.postgres.server import config
+from muster.postgres.server.gate import Gate
 from muster.postgres.server.host_check import why_not_directory
 from muster.postgres.server.patroni import Patroni, signal_postmaster
 from muster.postgres.server.place import Place, log, try_lock
@@ -45,7 +46,8 @@ class Supervisor:
         self._changed = threading.Condition()
         """Its lock guards the machine."""
         self._patroni = Patroni(place, self._post)
-        self._steps = Steps(place, self._patroni, self._post)
+        self._gate = Gate(place)
+        self._steps = Steps(place, self._patroni, self._gate, self._post)
         self._is_asked_to_stop = False
         self._has_stopped = threading.Event()
 
@@ -68,12 +70,13 @@ class Supervisor:
         threading.excepthook = lambda failure: _crash(failure.exc_value)
         signal.signal(signal.SIGTERM, self._ask_to_stop)
         _in_thread(self._keep_time)
+        _in_thread(self._gate.run)
         networks = frozenset(self._place.settings.allow)
         news = config.AddressNews()
         written = None
         while not self._is_asked_to_stop:
             networks = networks.union(config.container_networks())
-            if written != (clients := (self._steps.addresses, networks)):
+            if written != (clients := (self._steps.addresses, networks, self._gate.source)):
                 with replacing(self._place.runtime / config.HBA_FILE, sync=False) as file:
                     file.write(config.hba_text(*clients).encode())
                 signal_postmaster(self._place, signal.SIGHUP)
@@ -114,8 +117,10 @@ class Supervisor:
                 self._timer.set(at)
             case m.HoldAddress(True):
                 try_lock(self._primary_lock)
+                self._gate.is_primary = True
             case m.HoldAddress(False):
                 fcntl.flock(self._primary_lock, fcntl.LOCK_UN)
+                self._gate.is_primary = False
             case m.StartPatroni():
                 self._patroni.start()
             case m.AskToStop():

@@ -422,7 +422,7 @@ def _prunable(wanted: dict[str, dict[str, Any]], running: dict[str, Program]) ->
     """The programs that the file does not name, except for databases and an ingress that it needs.
     No file declares those, so `--prune` would always remove them."""
     from muster_protocol.programs.fronts import is_part
-    from muster_protocol.programs.postgres.declaration import is_database, is_database_address
+    from muster_protocol.programs.postgres.declaration import belongs_to_database
 
     needs_ingress = bool(_route_names(fields["program"] for fields in wanted.values()))
     return [
@@ -430,7 +430,7 @@ def _prunable(wanted: dict[str, dict[str, Any]], running: dict[str, Program]) ->
         for name, program in running.items()
         if name not in wanted
         and not (needs_ingress and is_part(program.task))
-        and not (is_database(program) or is_database_address(program))
+        and not belongs_to_database(program)
     ]
 
 

@@ -115,7 +115,7 @@ class DeclarationHandlers(LeaderHandlers):
             check_code(caller, before, params)
             await _check_kept(records, before, params)
             params, wanted = await self._with_kept_secrets(records, versions, params, wanted)
-            check_secret_variables(wanted.task, params.secrets)
+            check_secret_variables(wanted.task, params.secrets, self._node.cluster_version())
             await images.check_architectures(self._node, wanted, before)
             resolved, note = self._with_failure_action(
                 images.with_known_digests(wanted, versions), before
@@ -178,7 +178,8 @@ class DeclarationHandlers(LeaderHandlers):
     ) -> tuple[p.PutParams, Program]:
         """The request and its declaration, as if the caller had sent the stored secrets again."""
         sent = params.secrets
-        params = await with_given_secrets(self._node, records, params)
+        stored = versions.program.task.secrets if versions.program else ()
+        params = await with_given_secrets(self._node, records, params, stored)
         kept = {file: await versions.kept_secret(file) for file in params.kept_secrets}
         params = replace(params, secrets=params.secrets | kept)
         return params, await self._completed(params) if kept or params.secrets != sent else wanted

@@ -18,6 +18,7 @@ from muster.agents.handlers import stored_tasks
 from muster.control.requests import Caller
 from muster.scheduler.handlers.call_logs import call_logs
 from muster.scheduler.handlers.database_hosts import databases_to_check, objection_of_databases
+from muster.scheduler.handlers.given_secrets import refuse_used_proxy
 from muster.scheduler.handlers.images import restart_with_moved_tags
 from muster.scheduler.handlers.leader import OVERVIEW_TIMEOUT_S, LeaderHandlers
 from muster.scheduler.handlers.member_jobs import change_job, read_job
@@ -55,7 +56,7 @@ from muster_protocol.programs.member_jobs import job_key
 from muster_protocol.programs.overlap import starting_first
 from muster_protocol.programs.plans import check_basis
 from muster_protocol.programs.pools import is_pool_queue, queue_name
-from muster_protocol.programs.postgres.declaration import address_name, is_database_address
+from muster_protocol.programs.postgres.declaration import companion_kinds
 from muster_protocol.programs.reasons import Code, code_of
 from muster_protocol.programs.records import (
     ALLOCATIONS,
@@ -304,9 +305,13 @@ class ProgramHandlers(LeaderHandlers):
             if after == before or await records.write(key, value, expected=revision):
                 return DoneResult(message=f"{name} {command}s")
 
-    async def programs_remove(self, params: p.RemoveParams, caller: Caller) -> DoneResult:
+    async def programs_remove(
+        self, params: p.RemoveParams, caller: Caller, *, with_database: bool = False
+    ) -> DoneResult:
         name = params.name
         records = StoredRecords(self._node)
+        if not with_database:
+            await refuse_used_proxy(self._node, records, name)
         if params.expected is not None and (program := (await _read(records, name))[1]):
             check_basis(name, params.expected, program)  # before its companions go
         _, queue = await _read(records, queue_name(name))
@@ -314,8 +319,9 @@ class ProgramHandlers(LeaderHandlers):
             await self.programs_remove(p.RemoveParams(name=queue_name(name)), caller)
         for companion in await self._companions(params):
             await self.programs_remove(p.RemoveParams(name=companion.name), caller)
-        if is_database_address((await _read(records, address_name(name)))[1]):
-            await self.programs_remove(p.RemoveParams(name=address_name(name)), caller)
+        for other, is_ours in companion_kinds(name).items():
+            if is_ours((await _read(records, other))[1]):
+                await self.programs_remove(p.RemoveParams(name=other), caller, with_database=True)
         self._audit.command(caller, "rm", {"program": name})
         versions = Versions(self._node, records, name)
         retained = await versions.retained()

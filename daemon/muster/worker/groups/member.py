@@ -82,7 +82,8 @@ class Member(OrderedInstance):
         holder = shared.holders.get(name)
         self.lane = holder.lanes[role is Role.CANDIDATE] if holder is not None else None
         self.role = role
-        self.own_secrets = group.task.secrets_of(name)
+        self.own_secrets = replace(group.task, secrets=tuple(group.secrets)).secrets_of(name)
+        """Also the parts of a database's URL, which the declaration does not list."""
         secrets = {
             entry.rpartition("/")[2]: content
             for entry, content in group.secrets.items()

@@ -38,6 +38,10 @@ from muster_protocol.programs.failover import CLOCK_FACTOR
 OURS: Final = 77
 """The protocol number of our addresses in the kernel, which itself uses 0 to 3."""
 
+FOREVER: Final = 2**32 - 1
+HOST_SCOPE: Final = 254
+"""The kernel takes such an address as the source of no packet that leaves the host."""
+
 ANNOUNCEMENTS: Final = 3
 """A new address is announced with so many renewals, since an announcement may be lost."""
 
@@ -179,6 +183,13 @@ class Addresses:
                 reported = other
                 on_conflict(other)
             await clock.sleep(PROBE_INTERVAL_S)
+
+
+def hold_locally(ip: str) -> None:
+    """Give the loopback device an address until the next worker starts. Without it, connections
+    would leave by the default route. Errors: OSError."""
+    device = socket.if_nametoindex("lo")
+    hosts.hold(ip_interface(ip), device, lifetime_s=FOREVER, protocol=OURS, scope=HOST_SCOPE)
 
 
 def _choose_device(wanted: Interface) -> HeldAddress:

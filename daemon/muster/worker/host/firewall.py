@@ -49,6 +49,7 @@ from muster_protocol.programs.host_ports import (
     parsed,
     published_ports,
 )
+from muster_protocol.types import Address
 
 _T = TypeVar("_T")
 
@@ -77,6 +78,7 @@ class Firewall:
         self._instances: list[OrderedInstance] = []
         self._bridges: list[str] = []
         self._attachments: list[Attachment] = []
+        self._entries: list[Address] = []
         self._members: dict[str, float] = {}
         """Their addresses, each with the time at which it expires."""
         self._installed: dict[int, list[Rule]] = {}
@@ -151,6 +153,10 @@ class Firewall:
     def isolating(self, bridge: str) -> contextlib.AbstractAsyncContextManager[None]:
         """The rules for the network of a group. Errors: CannotStart."""
         return self._with(self._bridges, bridge)
+
+    def confining(self, entry: Address) -> contextlib.AbstractAsyncContextManager[None]:
+        """The rules for the entry of a database. Errors: CannotStart."""
+        return self._with(self._entries, entry)
 
     async def update(self) -> None:
         """Install the rules if they have changed, as after a verdict. Errors: CannotStart."""
@@ -229,6 +235,8 @@ class Firewall:
         """The rules that this host needs, for each IP version that has any."""
         rules = {version: list(self._for_containers(version)) for version in FAMILIES}
         rules[4] += self._between_programs()
+        for entry in self._entries:
+            rules[4] += firewall_rules.confining(entry.host, entry.port)
         return {version: list(dict.fromkeys(each)) for version, each in rules.items() if each}
 
     def _sources(self, version: int) -> list[Network]:

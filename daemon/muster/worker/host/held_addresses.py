@@ -11,7 +11,7 @@ import trio
 
 from muster.base.logs import Logger
 from muster.base.world import Clock
-from muster.worker.host.addresses import Addresses
+from muster.worker.host.addresses import Addresses, hold_locally
 from muster.worker.host.firewall import Firewall
 from muster.worker.instances import CannotStart, OrderedInstance
 from muster.worker.output.logs import InstanceLog
@@ -19,6 +19,7 @@ from muster_protocol.programs.failover import SHORT_LEASE_S
 from muster_protocol.programs.host_ports import binds_its_address
 from muster_protocol.programs.records import Task
 from muster_protocol.store.leases import LEASE_S
+from muster_protocol.types import Address
 
 POLL_INTERVAL_S: Final = 0.05
 """After a lost heartbeat, a start waits until the short lease is long enough for its address."""
@@ -86,6 +87,17 @@ class HeldAddresses:
                     for address in task.addresses:
                         if all(address not in other.run.task.addresses for other in self._holders):
                             self._addresses.drop(address)
+
+    @contextlib.asynccontextmanager
+    async def of_entry(self, entry: Address) -> AsyncIterator[None]:
+        """The address of a database's entry, for this host's processes and containers alone.
+        Errors: CannotStart."""
+        async with self._firewall.confining(entry):
+            try:
+                hold_locally(entry.host)
+            except OSError as error:
+                raise CannotStart(f"cannot add {entry.host}: {error.strerror}") from error
+            yield
 
     async def watch(
         self,

@@ -49,7 +49,7 @@ def why_no_ingress(
     path = ingress_command(command).environment["PATH"]
     if missing := [name for name in PACKAGES if shutil.which(name, path=path) is None]:
         return f"it lacks {' and '.join(missing)}: apt-get install {' '.join(missing)}"
-    reason = _why_not_haproxy(path, command.account)
+    reason = why_not_haproxy(path, command.account)
     for listen in () if runs_here else filter(None, (settings.listen, also_on)):
         reason = reason or _why_not_ports(replace(settings, listen=listen))
     return reason
@@ -73,7 +73,7 @@ def _why_not_ports(settings: Settings) -> str:
     return ""
 
 
-def _why_not_haproxy(path: str, account: Account) -> str:
+def why_not_haproxy(path: str, account: Account) -> str:
     """The declaration can choose the `path`, so HAProxy runs as the program's user. Blocks."""
     is_other = account.uid != os.geteuid()
     try:
@@ -93,5 +93,5 @@ def _why_not_haproxy(path: str, account: Account) -> str:
     found = re.search(r"version (\d+)\.(\d+)", done.stdout)
     if found and (int(found[1]), int(found[2])) < HAPROXY_MIN:
         needed = ".".join(map(str, HAPROXY_MIN))
-        return f"it has HAProxy {found[1]}.{found[2]}, and the ingress needs {needed} or later"
+        return f"it has HAProxy {found[1]}.{found[2]}, and muster needs {needed} or later"
     return ""

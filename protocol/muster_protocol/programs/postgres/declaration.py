@@ -9,11 +9,13 @@ from __future__ import annotations
 
 import ipaddress
 import re
+from collections.abc import Callable
 from typing import Annotated, Final
 
 import msgspec
 
 from muster_protocol.errors import UsageError
+from muster_protocol.programs.postgres.proxies import is_proxy, proxy_name
 from muster_protocol.programs.records import ConfigFile, PortNumber, Program, Record, Task
 from muster_protocol.programs.rules.broken import first_broken
 from muster_protocol.programs.workloads import POSTGRES_COMMAND, Postgres, workload_of
@@ -62,6 +64,15 @@ def address_name(name: str) -> str:
 
 def is_database_address(program: Program | None) -> bool:
     return program is not None and any(PRIMARY_LOCK in word for word in program.task.where)
+
+
+def companion_kinds(name: str) -> dict[str, Callable[[Program | None], bool]]:
+    """The names of a database's address and proxies, each with the test for such a program."""
+    return {address_name(name): is_database_address, proxy_name(name): is_proxy}
+
+
+def belongs_to_database(program: Program | None) -> bool:
+    return is_database(program) or is_database_address(program) or is_proxy(program)
 
 
 def settings_of(task: Task) -> Settings:

@@ -87,12 +87,18 @@ class Database(Record, frozen=True, kw_only=True):
     new_passwords: dict[str, str] = msgspec.field(default_factory=dict)
     """The unfinished changes of passwords, by user: the salted hash until the primary has set it,
     and then "" until the leader has updated the programs (`scheduler.database_urls`)."""
+    entries: dict[str, int] = msgspec.field(default_factory=dict)
+    """The epochs of the entries that reach a gate, by host (`proxies`)."""
+    proxied: tuple[str, ...] = ()
+    """The programs that have ever got the URL of the proxies. They need an entry beside them."""
 
     def in_cluster(self, cluster: str) -> Database:
         """The part of this record that holds in this cluster."""
         if cluster == self.cluster:
             return self
-        return Database(cluster=cluster, has_begun=self.has_begun, hosts=self.hosts)
+        return Database(
+            cluster=cluster, has_begun=self.has_begun, hosts=self.hosts, proxied=self.proxied
+        )
 
     def current(self, epochs: Mapping[str, int]) -> dict[str, Report]:
         """The reports of the instances that run now. `epochs`: theirs, by host."""

@@ -45,6 +45,10 @@ class Listing(msgspec.Struct, frozen=True):
     def is_paused(self) -> bool:
         return bool(self.content(CONFIG_KEY).get("pause"))
 
+    def is_on(self, setting: str) -> bool:
+        """Patroni also takes words for a Boolean."""
+        return str(self.content(CONFIG_KEY).get(setting)).lower() in ("true", "on", "yes", "1")
+
     @property
     def timing(self) -> Timing:
         config = self.content(CONFIG_KEY)
@@ -81,11 +85,16 @@ class Listing(msgspec.Struct, frozen=True):
         """Whether another server could be promoted."""
         return any(each in self.promotable for each in self._candidates(node))
 
-    def slots(self, node: str) -> list[str]:
-        """The replication slots that Patroni keeps on this primary for its standbys."""
+    def slots(self, node: str, *, only_reachable: bool = False) -> list[str]:
+        """The replication slots that Patroni keeps on this primary for its standbys.
+        `only_reachable`: without that of a server whose key was ended early."""
         if not (self.content(CONFIG_KEY).get("postgresql") or {}).get("use_slots", True):
             return []
-        return [_slot_name(host) for host in self._others(node)]
+        return [
+            _slot_name(host)
+            for host in self._others(node)
+            if not only_reachable or "api_url" in self.content(f"members/{host}")
+        ]
 
     def stamp(self, node: str) -> int:
         return int(self.values.get(stamp_key(node), 0))

@@ -50,7 +50,7 @@ NEEDS = {
     ("view", "named"): """programs.list programs.explain programs.history programs.moves
         programs.removed-folders
         programs.data volumes.snapshots blobs.list variables.list postgres.list patroni.report
-        patroni.confirm patroni.secrets patroni.keys patroni.write""",
+        patroni.confirm patroni.entry patroni.tunnel patroni.secrets patroni.keys patroni.write""",
     ("view", "all"): """info agents discovery keys votes debug.metrics hosts.fences health
         health.history health.performance""",
     ("use", "any"): """leases.open leases.renew leases.end queues.vouch signals.tail

@@ -355,7 +355,7 @@ def test_only_urls_as_muster_writes_them_are_recognized():
     of_0_6 = b"postgresql://shop:" + b"0f" * 16
     of_0_6 += b"@[2001:db8::1]:5432,10.0.0.2:5432/shop?sslmode=require"
     of_0_6 += b"&target_session_attrs=read-write&connect_timeout=3"
-    url = Url("shop", "0f" * 16, ("[2001:db8::1]:5432", "10.0.0.2:5432"), is_list=True)
+    url = Url("shop", "0f" * 16, ("[2001:db8::1]:5432", "10.0.0.2:5432"), form="hosts")
     assert (parse_url(of_0_6), url.text().encode()) == (url, of_0_6)
     for other in (of_0_6 + b"0", of_0_6.replace(b"/shop?", b"/blog?"), b"\xff", b""):
         assert parse_url(other) is None

@@ -57,3 +57,25 @@ def test_an_old_copy_starts_only_if_it_cannot_be_promoted(stamp, is_old, values,
     machine.handle(m.Ordered(Database(generation="g"), {"n1": "192.0.2.1"}), now=0)
     effects = machine.handle(m.Prepared(Listing({**values, "stamps/n1": "2"}), stamp), now=0)
     assert (m.Configure("192.0.2.1") in effects) == (is_dispensable or not is_old)
+
+
+@pytest.mark.parametrize("has_gate", [True, False])
+def test_a_stop_withdraws_the_gate_after_the_checkpoint_and_before_patroni(has_gate):
+    machine = SupervisorMachine("n1", now=0)
+    results = {
+        m.Observe: m.Observed(report=Report(role="primary"), runs_as_primary=True),
+        m.SendReport: m.Ordered(Database(generation="g"), {"n1": "192.0.2.1"}, has_gate),
+        m.Prepare: m.Prepared(Listing(), None),
+    }
+    done = []
+
+    def handle(event):
+        for effect in machine.handle(event, now=0):
+            done.append(type(effect))
+            if isinstance(effect, m.Step):
+                handle(results.get(type(effect), m.StepDone()))
+
+    for event in (DeadlineReached(), DeadlineReached(), m.StopRequested()):
+        handle(event)
+    order = [each for each in done if each in (m.Checkpoint, m.WithdrawGate, m.AskToStop)]
+    assert order == [m.Checkpoint, *[m.WithdrawGate] * has_gate, m.AskToStop]

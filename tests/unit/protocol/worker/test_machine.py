@@ -40,6 +40,7 @@ from muster_protocol.programs.exchange import (
     WorkerReloaded,
 )
 from muster_protocol.programs.records import Task, VolumeVersion
+from muster_protocol.programs.workloads import PROXY_COMMAND
 from muster_protocol.types import NodeId
 from muster_protocol.worker.machine import WorkerMachine
 from muster_protocol.worker.renewals import UNANSWERED_MAX
@@ -204,7 +205,7 @@ def _order(found: tuple[str, ...]) -> Order:
     flags, _, nodes = flags.partition(" to ")
     data = DataOrder(tuple(map(NodeId, nodes.split()))) if nodes else None
     settings = [SETTINGS[flag] for flag in flags.split()]
-    task = Task(command=(name,), **dict(settings))
+    task = Task(command=(PROXY_COMMAND if name == "proxy" else name,), **dict(settings))
     if kind == "check":
         return CheckProgram(name, int(version or 1), task, float(asked or 0), ALIKE)
     return RunInstance(name, slot, int(epoch), int(version or 1), task, data=data)

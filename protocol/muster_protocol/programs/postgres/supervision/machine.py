@@ -72,6 +72,8 @@ class SupervisorMachine:
         """From the request to stop on."""
         self._stop_by = math.inf
         self._needs_last_stamp = False
+        self._has_gate = False
+        """New connections wait at their entries once it is withdrawn, so that comes first."""
         self._has_exited = False
 
     @property
@@ -90,6 +92,9 @@ class SupervisorMachine:
         elif isinstance(event, m.Checked):
             self._on_check(event, now)
         elif isinstance(event, m.KeyChanged):
+            if self._watchdog.state is State.RUNNING and self._handover is None:
+                # Patroni makes them a second after the promotion, and commits would wait for that.
+                self._rounds.add(*map(m.RenewSlot, event.new_slots))
             self._rounds.wake(now)
         elif isinstance(event, m.StopRequested):
             self._on_stop_request(now)
@@ -118,6 +123,10 @@ class SupervisorMachine:
         elif state is State.OFF:
             self._has_exited = True
             self._effects.append(m.Exit())
+        elif self._handover.is_over and self._has_gate:
+            self._has_gate = False
+            self._rounds.add(m.WithdrawGate())
+            self._rounds.proceed(now)
         elif self._handover.is_over:
             # A silent postmaster would ignore the request, and keep its sessions to the end.
             self._stop_server(now, by=now if self._health.is_silent else self._stop_by)
@@ -211,6 +220,7 @@ class SupervisorMachine:
             self._rounds.log_once("this host has left the cluster")
             return
         self._orders = orders
+        self._has_gate = orders.has_gate
         wanted = database.generation, orders.hosts[self._node]
         if self._watchdog.state is State.OFF:
             self._started_with = wanted

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Literal
 
 from msgspec import Struct
@@ -50,10 +51,12 @@ class SendReport(Step, frozen=True):
 
 
 class Ordered(Struct, frozen=True):
-    """`database` has only current reports. `hosts`: the addresses of all members, by name."""
+    """`database` has only current reports. `hosts`: the addresses of all members, by name.
+    `has_gate`: the database has proxies."""
 
     database: Database
     hosts: dict[str, str]
+    has_gate: bool = False
 
 
 class Prepare(Step, frozen=True):
@@ -113,6 +116,10 @@ class SetAside(Step, frozen=True):
 
 class Checkpoint(Step, frozen=True):
     """Write the dirty buffers."""
+
+
+class WithdrawGate(Step, frozen=True):
+    """Close the gate for good, and wait for the sessions that it has let in."""
 
 
 class KeepSuccessor(Step, frozen=True):
@@ -201,7 +208,10 @@ class PatroniAnswered(Struct, frozen=True):
 
 
 class KeyChanged(Struct, frozen=True):
-    """A key that may concern this server's role has been written here."""
+    """A key that may concern this server's role has been written here. `new_slots`: it has just
+    got the leader key, and its standbys need these replication slots."""
+
+    new_slots: Sequence[str] = ()
 
 
 class AskToStop(Effect, Struct, frozen=True):
@@ -237,7 +247,7 @@ class SetTimer(Effect, Struct, frozen=True):
 
 
 class HoldAddress(Effect, Struct, frozen=True):
-    """Take or release the lock that the floating address follows."""
+    """Take or release the lock that the floating address follows. The gate follows, too."""
 
     is_held: bool
 

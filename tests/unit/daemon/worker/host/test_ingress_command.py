@@ -14,7 +14,7 @@ from muster_protocol.programs.ingress import Settings
     [
         (
             "HAProxy version 2.4.24-0ubuntu0",
-            "it has HAProxy 2.4, and the ingress needs 2.6 or later",
+            "it has HAProxy 2.4, and muster needs 2.6 or later",
         ),
         ("HAProxy version 2.6.12-1+deb12u1 2023/12/16", ""),
         ("HAProxy version 3.0.11-1", ""),
