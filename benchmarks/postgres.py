@@ -1,4 +1,4 @@
-"""`muster postgres` against the same Patroni on etcd (root).
+"""`muster postgres` against Patroni on etcd, and its proxies (root).
 
 Both databases run on the same three booted hosts, with the same settings. They suffer each fault
 at the same moment, so other load on the machine hits both alike.
@@ -7,6 +7,7 @@ at the same moment, so other load on the machine hits both alike.
 from __future__ import annotations
 
 import argparse
+import itertools
 import json
 import random
 import re
@@ -15,7 +16,7 @@ import sys
 import time
 
 from acceptance.postgres.database import ADDRESS, DIRECTORY, RECOVERY_TIMEOUT_S, Database
-from acceptance.postgres.ledger import TABLE, Clients
+from acceptance.postgres.ledger import ENTRY, ENTRY_PORT, TABLE, Clients
 from hostkit import faults, needs, sandbox
 from hostkit.cluster import each
 from hostkit.lab import Lab
@@ -29,6 +30,8 @@ PSQL = f"psql -h {HOME} -p {PORT} -U postgres"
 PATRONICTL = f"patronictl -c {HOME}/peer.yml"
 BENCH_S = 3
 """Many short runs take turns, because the speed of a shared machine drifts."""
+
+PROXY_CASES = {"writes through the proxies": "-N", "reads through the proxies": "-S"}
 
 UNIT = """\
 [Service]
@@ -141,6 +144,26 @@ def measure_gaps(database, peer, ledger, arguments, record):
             add("power cut", began)
 
 
+def measure_proxies(database, rounds, record):
+    """From a standby's host. Both sides have libpq's default settings, and so use TLS."""
+    primary, _, host = database.judge()
+    database.clients.close()
+    pgbench = {
+        "muster": f"{database.pgbench(ENTRY)} -p {ENTRY_PORT}",
+        "direct": database.pgbench(primary.address),
+    }
+    host.run(f"{pgbench['direct']} -q -i -s 4")
+    for number, (case, option) in itertools.product(range(rounds), PROXY_CASES.items()):
+        for side in sorted(pgbench, reverse=bool(number % 2)):
+            output = host.run(f"{pgbench[side]} -n {option} -c 4 -T {BENCH_S}")
+            record.add(case, side, per_s=tps_of(output))
+    database.start_clients()
+
+
+def tps_of(output):
+    return float(re.findall(r"tps = ([\d.]+)", output)[0])
+
+
 def measure_rates(database, peer, rounds, record):
     host = peer.common_primary()
     database.clients.close()
@@ -151,13 +174,14 @@ def measure_rates(database, peer, rounds, record):
     for number in range(rounds):
         for side in sorted(ports, reverse=bool(number % 2)):
             output = host.run(f"{pgbench[side]} -n -c 4 -T {BENCH_S}")
-            record.add("pgbench", side, per_s=float(re.findall(r"tps = ([\d.]+)", output)[0]))
+            record.add("pgbench", side, per_s=tps_of(output))
 
 
 def report(record):
-    print("| case | mean of | rounds | muster | etcd | muster ÷ etcd |\n|---|---|--:|--:|--:|--:|")
+    print("| case | mean of | rounds | muster | other | ratio |\n|---|---|--:|--:|--:|--:|")
     for case, sides in record.samples.items():
-        (theirs,) = map(statistics.mean, sides["etcd"].values())
+        other = sides["direct" if case in PROXY_CASES else "etcd"]
+        (theirs,) = map(statistics.mean, other.values())
         for name, values in sides["muster"].items():
             ours = statistics.mean(values)
             figures = f"{ours:.1f} | {theirs:.1f} | {ours / theirs:.2f}"
@@ -168,7 +192,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--patroni", choices=("debian", "newest"), default="debian")
     parser.add_argument("--drains", type=int, default=32, help="one takes from 2 to 5 s")
-    parser.add_argument("--cuts", type=int, default=6, help="of the primary's power")
+    parser.add_argument("--cuts", type=int, default=10, help="of the primary's power")
     parser.add_argument("--rounds", type=int, default=16, help="of pgbench")
     add_record_option(parser)
     arguments = parser.parse_args()
@@ -181,6 +205,7 @@ def main():
         Database(lab, arguments.patroni, FULL.having("etcd-server")) as database,
     ):
         record.versions["Patroni"] = database.cluster.run("patroni --version").split()[-1]
+        measure_proxies(database, arguments.rounds, record)
         peer = Peer(database)
         with Clients(database.password, PORT) as clients:
             clients.write_to(*(host.address for host in database.cluster))

@@ -5,3 +5,6 @@ def pytest_addoption(parser):
     parser.getgroup("hostkit").addoption(
         "--events", help="for `site`: just these, as in --events=deploy,drain+power:shop"
     )
+    parser.getgroup("hostkit").addoption(
+        "--faults", type=int, default=0, help="for `postgres_failover`: so many random faults"
+    )

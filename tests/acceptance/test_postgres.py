@@ -105,11 +105,7 @@ def test_a_restart_of_all_hosts_loses_no_commit(database, victims, fault):
 
 def test_commits_go_on_while_all_daemons_are_dead(database, shared_lab):
     primary, *_ = database.judge()
-
-    def leases():
-        return {host.json("muster status").get("lease") for host in database.cluster}
-
-    until(lambda: leases() == {"keepers"}, "a host has no lease from the keepers")
+    database.await_keepers()
     began = time.time()
     with faults.dead(Service.DAEMON)(*database.cluster):
         time.sleep(shared_lab.size(30, 300))  # longer than Patroni's TTL

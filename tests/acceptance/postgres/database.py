@@ -49,14 +49,16 @@ def boot_hosts(lab, count, patroni, system=FULL):
 
 
 class Database:
-    """Clients write to each server and to the floating address, until the `with` block ends."""
+    """Clients write to each server, the floating address and each entry, until the `with` block
+    ends."""
 
-    def __init__(self, lab, patroni, system=FULL):
+    def __init__(self, lab, patroni, system=FULL, *, has_proxies=True):
         self.patroni = patroni
         self.cluster = cluster = boot_hosts(lab, 3, patroni, system)
         lab.report(cluster.run("patroni --version").strip())
         cluster.form(f"{WORKER} --allow-image {images.BASE.name}")
-        cluster.run(f"{CREATE} && muster postgres add db shop --for web")
+        self._has_proxies = has_proxies
+        cluster.run(f"{CREATE} {'--proxy' * has_proxies} && muster postgres add db shop --for web")
         cluster.run("muster run --name web -- sleep 1d")
         url = cluster.run("muster exec web -- sh -c 'cat $MUSTER_SECRETS/database-url'")
         self.password = urlsplit(url).password
@@ -66,8 +68,13 @@ class Database:
         cluster.run_everywhere("sync -f /srv")
 
     def __enter__(self):
-        self.clients.write_to(ADDRESS, *(host.address for host in self.cluster))
+        self.start_clients()
         return self
+
+    def start_clients(self):
+        self.clients.write_to(ADDRESS, *(host.address for host in self.cluster))
+        for host in self.cluster if self._has_proxies else ():
+            self.clients.write_through_entry(host)
 
     def __exit__(self, *_):
         """Free the address for the next database."""
@@ -85,6 +92,14 @@ class Database:
 
     def await_commit(self, address=ADDRESS):
         return self.ledger.next_answer(address, RECOVERY_TIMEOUT_S).answer
+
+    def await_keepers(self):
+        """Until then, a host's lease would end with its daemon."""
+
+        def leases():
+            return {host.json("muster status").get("lease") for host in self.cluster}
+
+        until(lambda: leases() == {"keepers"}, "a host has no lease from the keepers")
 
     def await_problem(self, text):
         """Wait until a problem is grave enough for an alert."""

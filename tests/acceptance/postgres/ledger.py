@@ -11,6 +11,8 @@ import asyncpg
 from hostkit.ledger import Ledger
 from hostkit.visitor import Visitor
 
+ENTRY = "169.254.54.32"
+ENTRY_PORT = 6432
 REPLY_TIMEOUT_S = 5.0
 ERRORS = (OSError, asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.InternalClientError)
 
@@ -37,6 +39,19 @@ class Clients(contextlib.ExitStack):
             session = self.enter_context(contextlib.closing(_Session(host=address, **self._login)))
             self.enter_context(Visitor(session.commit, address, self.ledger, errors=ERRORS))
 
+    def write_through_entry(self, host):
+        """Start a visitor that connects from this host's network, as a program does."""
+        login = self._login | {"host": ENTRY, "port": ENTRY_PORT, "ssl": False}
+        session = self.enter_context(contextlib.closing(_Session(**login)))
+
+        def commit(token):
+            if not host.is_up:
+                raise ConnectionError("its host is off")
+            with host.network():
+                return session.commit(token)
+
+        self.enter_context(Visitor(commit, ENTRY, self.ledger, errors=ERRORS, interval_s=0.3))
+
     def query(self, address, statement, **login):
         """The first column of the result."""
 
@@ -57,7 +72,7 @@ class Clients(contextlib.ExitStack):
         lost = commits.lost(self.query(primary, "SELECT token FROM ledger"))
         assert not lost, f"{len(lost)} confirmed commits are lost, such as {lost[0]}"
         firsts = {}
-        for commit in (each for each in commits if each.service != floating):
+        for commit in (each for each in commits if each.service not in (floating, ENTRY)):
             first = firsts.setdefault(commit.answer.timeline, commit)
             newer = (x for timeline, x in firsts.items() if timeline > commit.answer.timeline)
             is_late = any(each.ended <= commit.answer.sent_at for each in newer)
