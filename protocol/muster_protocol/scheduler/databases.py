@@ -16,6 +16,7 @@ from muster_protocol.programs.postgres.servers import (
     why_needed,
 )
 from muster_protocol.programs.reasons import Plain, Reason
+from muster_protocol.scheduler.entries import clients_of
 from muster_protocol.types import NodeId, Severity
 
 if TYPE_CHECKING:
@@ -232,6 +233,10 @@ def _of_servers(name: str, reports: Mapping[str, Report]) -> Iterator[Finding]:
 
 def _of_entries(overview: Overview, name: str, names: Names, primary: str) -> Iterator[Finding]:
     entry = entry_in(overview.programs, name)
+    if entry is None and (clients := clients_of(overview.databases[name], overview.programs)):
+        text = f"the database {name} has no proxies, so {', '.join(clients)} cannot connect"
+        fix = f"muster postgres create {name} --proxy --replace, or repeat muster postgres add"
+        yield "database-proxy", Severity.ERROR, text, fix
     if entry is None or not (hosts := cut_off_entries(overview, name, names)):
         return
     proxy = proxy_name(name)

@@ -386,13 +386,6 @@ class Hosts:
         if NodeId(node) not in self._by_node:
             return ""
         host = self._candidate(NodeId(node), name, program)
-        if (
-            host.is_drained
-            and host.siblings
-            and is_proxy(program)
-            and self._entries.has_clients(node)
-        ):
-            return ""  # the other programs need their database until they have left
         if reason := excluded(program, host):
             return reason
         must_leave = is_address(program.task) or self.disk_error(node, name)
@@ -426,10 +419,15 @@ class Hosts:
             pulling = say(Code.PULLING)  # it has checked only the tags
             fit = Fit(name, program.version, pulling.text, cause=pulling.cause)
 
-        def fit_of(other: str, record: Program) -> Reason | None:
-            return self._candidate(node, other, record).fit
+        def refusal_of(other: str, record: Program) -> Reason:
+            return refusal(record, self._candidate(node, other, record))
 
-        reason = None if fit is None else fit.reason or self._entries.fit(name, node, fit_of)
+        drained = self.is_drained(node)
+        if drained and is_proxy(program) and self._entries.has_clients(node):
+            # The other programs need their database until they have left.
+            drained = renew.is_leaving and not self.instances_by_program[name, node]
+
+        reason = None if fit is None else fit.reason or self._entries.fit(name, node, refusal_of)
         return CandidateHost(
             node=node,
             name=self.name(node),
@@ -439,7 +437,7 @@ class Hosts:
             siblings=self.instances_by_program[name, node] - has_one_less,
             fit=reason,
             runs_unit=fit is not None and fit.runs_unit,
-            is_drained=self.is_drained(node),
+            is_drained=drained,
             has_capacity=has_one_less or self.has_capacity(node, name),
             gpus=len(renew.facts.gpus),
             ports=self.ports.conflict(name, node),

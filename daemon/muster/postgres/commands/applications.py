@@ -25,6 +25,7 @@ from muster_protocol.control.postgres import SQL_NAME, DatabaseRow, UserResult
 from muster_protocol.control.verdicts import is_new
 from muster_protocol.errors import UsageError
 from muster_protocol.programs.plans import basis_of
+from muster_protocol.programs.postgres.declaration import belongs_to_database
 from muster_protocol.programs.records import NAME, Program
 from muster_protocol.programs.worker_settings import DEFAULT_USER
 from muster_protocol.programs.workloads import has_own_process, is_host_process
@@ -86,6 +87,13 @@ def _check_options(args: argparse.Namespace, secret: str) -> None:
         raise UsageError(f"--locale takes a language tag such as en-US, not {args.locale!r}")
 
 
+def _check_owner(name: str, program: Program | None) -> None:
+    if program is not None and not has_own_process(program.task):
+        raise UsageError(f"{name} is a unit or an address, which cannot have secrets")
+    if belongs_to_database(program):
+        raise UsageError(f"{name} is part of a database, and no application")
+
+
 def creation_script(name: str, locale: str | None, pg_major: int) -> str:
     """Errors: UsageError."""
     if locale is None:
@@ -106,8 +114,7 @@ def add(args: argparse.Namespace, context: Context) -> int:
     programs = declared_programs(context)
     which = {"name": args.name, "database": args.database}
     for name in args.programs:
-        if name in programs and not has_own_process(programs[name].task):
-            raise UsageError(f"{name} is a unit or an address, which cannot have secrets")
+        _check_owner(name, programs.get(name))
         if not args.replace:
             context.client.call("postgres.give", program=name, secret=secret, dry_run=True, **which)
     row = servers.until(context, args.name, lambda each: each.is_writable)

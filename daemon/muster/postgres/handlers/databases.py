@@ -144,18 +144,24 @@ class DatabaseHandlers(LeaderHandlers):
         endpoints = self._endpoints(stored.program, stored.entry)
         is_direct = not params.through_proxy or await self._stays_direct(stored, params)
         url = endpoints.url(user, password, is_direct=is_direct)
-        while url.form == "proxy" and params.program not in (await stored.read()).proxied:
-            proxied = *stored.database.proxied, params.program
-            await stored.store(replace(stored.database, proxied=proxied))  # or somebody was faster
         key = given_key(params.program, params.secret)
         if stored.changes_passwords:
             await self._keep_former(stored, params)
         await stored.records.write(key, stored.sealed(key, url.text().encode()))
+        await self._note_proxied(stored, params.program)
         reports = stored.database.current(await stored.epochs())
         if (primary := primary_of(reports)) and not reports[primary].sets_passwords:
             # Such a server confirms nothing. The caller has set the password before this request.
             await stored.confirm({user: stored.database.new_passwords.get(user, "")})
         return DoneResult(message=f"{params.program} gets the URL as its secret {params.secret}")
+
+    async def _note_proxied(self, stored: StoredDatabase, program: str) -> None:
+        given = map(self._opened, await stored.records.list_again(given_key(program, "")))
+        is_proxied = any(url and url.servers == (str(stored.entry),) for url in given)
+        while is_proxied != (program in stored.database.proxied):
+            names = tuple(sorted({*stored.database.proxied} ^ {program}))
+            if not await stored.store(replace(stored.database, proxied=names)):
+                await stored.read()  # somebody else was faster
 
     async def _stays_direct(self, stored: StoredDatabase, params: p.GiveParams) -> bool:
         given = await stored.records.read(given_key(params.program, params.secret))

@@ -39,6 +39,7 @@ from muster_protocol.control.connection import TEMPORARY
 from muster_protocol.control.verdicts import is_refused
 from muster_protocol.errors import LocalError
 from muster_protocol.programs.postgres.declaration import is_database_address
+from muster_protocol.programs.postgres.proxies import is_proxy
 from muster_protocol.programs.reasons import FAILED_BUILDS, LOADS, Code, code_of
 from muster_protocol.programs.wording import say
 from muster_protocol.programs.workloads import is_group
@@ -428,9 +429,13 @@ def until_empty(context: Context, host: str) -> None:
     services have left by then."""
     reported: list[str] = []
 
-    def classify(result: ProgramsResult) -> Progress:
+    def left_in(result: ProgramsResult) -> list[tuple[ProgramRow, InstanceRow]]:
+        """The proxies of databases only wait for the others."""
         left = list(instances_of(result, host))
-        if not left:
+        return [(row, each) for row, each in left if not is_proxy(row.program)] or left
+
+    def classify(result: ProgramsResult) -> Progress:
+        if not (left := left_in(result)):
             return "done"
         jobs = {row.name: row for row, _ in left if row.program and row.program.task.once}
         if any(_cannot_leave(*each) for each in left):
@@ -447,7 +452,7 @@ def until_empty(context: Context, host: str) -> None:
     result, is_empty = until(context, classify, host=host)
     if is_empty:
         return
-    left = list(instances_of(result, host))
+    left = left_in(result)
     is_hopeless = any(_cannot_leave(*each) for each in left)
     if not is_hopeless and (error := stalled(activities(left))):
         raise error

@@ -90,7 +90,7 @@ class Database(Record, frozen=True, kw_only=True):
     entries: dict[str, int] = msgspec.field(default_factory=dict)
     """The epochs of the entries that reach a gate, by host (`proxies`)."""
     proxied: tuple[str, ...] = ()
-    """The programs that have ever got the URL of the proxies. They need an entry beside them."""
+    """The programs that were given the URL of the proxies. They need an entry beside them."""
 
     def in_cluster(self, cluster: str) -> Database:
         """The part of this record that holds in this cluster."""

@@ -23,8 +23,12 @@ GUARDED_KEYS: Final = ("leader", "sync")
 GUARD_INPUTS: Final = (CONFIG_KEY, "failover", *GUARDED_KEYS)
 """`why_not_write` reads only these keys."""
 
-STEP_DOWN_MARGIN_S: Final = 4.0
-"""After its retries, a cut-off Patroni ends its last request, and asks its members for 2 s."""
+STEP_DOWN_MARGIN_S: Final = 5.5
+"""After its retries, a cut-off Patroni waits up to 1.5 s for its last request, and then asks its
+members twice for 2 s."""
+
+PROMOTION_S: Final = 0.5
+"""The probe and the promotion take at least so long."""
 
 
 def why_not_write(listing: Listing, key: str, host: str) -> str:
@@ -45,13 +49,8 @@ def why_not_write(listing: Listing, key: str, host: str) -> str:
 
 def wait_after_lease_s(listing: Listing, timeout_s: float) -> float:
     """The wait after the end of a lease with this timeout. The age of the key alone would not do,
-    because Patroni may have spent its retries on a slow read before it was cut off. The promotion
-    itself takes the last second of the margin."""
-    return _step_down_s(listing) - 1.0 - timeout_s
-
-
-def _step_down_s(listing: Listing) -> float:
-    return listing.timing.loop_wait + listing.timing.retry_timeout + STEP_DOWN_MARGIN_S
+    because Patroni may be cut off between a slow read and its renewal."""
+    return listing.timing.retry_timeout + STEP_DOWN_MARGIN_S - PROMOTION_S - timeout_s
 
 
 def early_expiry_s(listing: Listing, host: str) -> float | None:
@@ -61,4 +60,4 @@ def early_expiry_s(listing: Listing, host: str) -> float | None:
     is_successor = listing.leader not in ("", host) and host.lower() in listing.promotable
     if not (is_strict and is_successor) or listing.is_paused:
         return None
-    return _step_down_s(listing)
+    return listing.timing.loop_wait + listing.timing.retry_timeout + STEP_DOWN_MARGIN_S

@@ -15,10 +15,13 @@ from muster_protocol.errors import Refused, UsageError
 from muster_protocol.programs.postgres import proxies
 from muster_protocol.programs.postgres.declaration import Settings, declarations
 from muster_protocol.programs.postgres.urls import Url, parse_url, with_parts
-from muster_protocol.programs.reasons import Plain
-from muster_protocol.programs.records import Container, Program, Task
+from muster_protocol.programs.reasons import Code, Plain
+from muster_protocol.programs.records import Allocation, Container, Program, Task
 from muster_protocol.programs.requirements import is_too_new, required_features
+from muster_protocol.programs.wording import say
 from muster_protocol.scheduler.database_urls import authority_of
+from muster_protocol.scheduler.entries import Entries
+from muster_protocol.scheduler.placement import is_refusal
 from muster_protocol.types import Address
 from testkit.database_site import DatabaseSite
 from testkit.program_cluster import KEYS
@@ -76,6 +79,51 @@ def test_proxies_that_a_program_uses_are_not_removed(site):
         site.ask("programs.remove", name="db-proxy")
     site.add("db shop --for web --direct")
     site.ask("programs.remove", name="db-proxy")
+    assert site.ask("postgres.list").databases[0].problems == {}
+
+
+def test_a_program_whose_proxies_are_gone_is_a_problem(site):
+    for method in ("programs.stop", "programs.remove"):
+        site.ask(method, name="db-proxy")
+    site.run(3.0)
+    (text,) = site.ask("postgres.list").databases[0].problems
+    assert "has no proxies, so web cannot connect" in text
+
+
+def test_the_proxies_are_no_client_of_their_own(site):
+    assert site.muster("postgres add db shop --for db-proxy").code == 2
+    site.ask(
+        "postgres.give",
+        name="db",
+        database="shop",
+        program="db-proxy",
+        secret="url",
+        through_proxy=True,
+    )
+    site.put("db-proxy", proxy(7000))
+    site.run(30.0)
+    assert len(site.running("db-proxy")) == 3
+
+
+@pytest.mark.parametrize(
+    ("allocation", "refusal", "is_awaited"),
+    [
+        (Allocation(), "", True),
+        (Allocation(), say(Code.UNCHECKED), True),
+        (Allocation(failures=1), "", False),
+        (Allocation(), Plain("it may run on h0 only"), False),
+        (Allocation(), say(Code.PULLING), False),
+    ],
+)
+def test_placement_waits_only_for_an_entry_that_is_about_to_start(
+    site, allocation, refusal, is_awaited
+):
+    """A program with a volume would wait for that host without a timeout."""
+    stored = replace(
+        site.hosts.stored(), allocations={("db-proxy", "n"): SimpleNamespace(record=allocation)}
+    )
+    fit = Entries(stored).fit("web", "n", lambda *_: refusal)
+    assert (fit is None) if is_awaited else is_refusal(fit)
 
 
 def test_the_url_of_an_operators_own_proxy_is_left_alone():
@@ -119,6 +167,9 @@ def test_an_entry_leaves_a_drained_host_after_all_other_programs(site, monkeypat
     site.ask("hosts.drain", node="h2", vote=False)
     site.daemon.run(20.0)
     assert on_h2() == {"stuck", "db-proxy"}
+    site.put("db-proxy", proxy(7000))
+    site.daemon.run(30.0)
+    assert on_h2() == {"stuck", "db-proxy"}, "it has not started again"
     site.ask("programs.remove", name="stuck")
     site.daemon.run(5.0)
     assert on_h2() == set()

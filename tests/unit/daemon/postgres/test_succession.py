@@ -178,14 +178,14 @@ def ended_after_s(monkeypatch, *, node="h1", lease_s=2.5, cut_s=0, is_listening=
         Keys(SimpleNamespace(call=call), "db", "g", node=node).expire(is_closed)
     is_asked = "api_url" in keys["members/h0"][1].value
     assert is_asked == (now - 100 >= 20), "Patroni would wait for the dead member"
-    return round(now - 100)
+    return round((now - 100) * 2) / 2
 
 
 def test_the_successor_ends_the_key_as_soon_as_that_is_safe(monkeypatch):
     age_s = functools.partial(ended_after_s, monkeypatch)
-    assert age_s(lease_s=12) == 12
-    assert age_s(lease_s=2.5) == 11, "the primary needs its time to step down"
-    assert age_s(retry_timeout=8) == 14
+    assert age_s(lease_s=14) == 14
+    assert age_s(lease_s=2.5) == 12.5, "the primary needs its time to step down"
+    assert age_s(retry_timeout=8) == 15.5
     assert age_s(lease_s=2.5, cut_s=7) == 17, "it was cut off after a slow read"
 
 
