@@ -49,7 +49,8 @@ WAIT_LUA: Final = f"""\
 core.register_action("wait", {{"tcp-req"}}, function(txn)
   for _ = 1, {WAIT_S} * 10 do
     for slot = 0, {GATES_MAX - 1} do
-      if txn.f:srv_is_up("entry/gate" .. slot) == 1 then return act.CONTINUE end
+      local is_up = txn.f:srv_is_up("entry/gate" .. slot) -- HAProxy 3.1 may return a Boolean
+      if is_up == 1 or is_up == true then return act.CONTINUE end
     end
     if not txn.req:may_recv() then break end
     core.msleep(100)
