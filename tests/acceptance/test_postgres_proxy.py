@@ -240,5 +240,8 @@ def test_the_direct_urls_work_in_the_drivers_that_the_guide_names(database):
         return [x for x, each in commands if database.cluster.up.succeeds(f"{run} {each} database")]
 
     assert working() == ["psycopg2", "psycopg", "sqlalchemy", "asyncpg", "django", "jdbc"]
-    database.cluster.run("muster postgres create db --address '' --replace")
+    database.cluster.run("muster rm db && muster postgres create db")
+    first = next(iter(database.servers().values()))
+    if first["role"] == "primary":  # JDBC takes the first host, whatever its role
+        database.cluster.run("muster postgres switchover db")
     assert working() == ["psycopg2", "psycopg"]
