@@ -191,13 +191,12 @@ def outages(records: Records) -> str:
 
 
 def database_outage() -> list[str]:
-    """The row for `muster postgres`. It is no benchmark, so only the manual has its means."""
+    """The row for `muster postgres`. It is no benchmark, so only the manual has its mean."""
     text = (ROOT / "docs/trust/benchmarks.md").read_text(encoding="utf-8")
     row = r"(?m)^\| seconds without commits, (\d+) power cuts \| [\d.]+ \| ([\d.]+) \|"
-    (cuts, first), (_, second) = re.findall(row, text)
-    means = f"{first} s and {second} s"
+    ((cuts, mean),) = re.findall(row, text)
     what = "PostgreSQL that muster manages accepts commits again, and has lost none"
-    return [what, f"{means} (means of {cuts} power cuts, with two releases of Patroni)", "-"]
+    return [what, f"{mean} s (mean of {cuts} power cuts)", "-"]
 
 
 def programs(records: Records) -> str:
