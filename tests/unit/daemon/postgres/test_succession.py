@@ -84,24 +84,24 @@ def test_a_living_primary_and_its_successor_never_both_win(servers, primary_is_f
 
 
 @pytest.mark.parametrize(
-    ("step", "rival"),
+    ("step", "other"),
     [
         (("h1", "leader", "h1"), ("sync", sync("h0", "h2"))),
         (("h0", "sync", sync("h0", "h2")), ("leader", "h1")),
     ],
 )
-def test_the_guard_holds_between_a_daemons_read_and_its_write(servers, monkeypatch, step, rival):
+def test_the_guard_holds_between_a_daemons_read_and_its_write(servers, monkeypatch, step, other):
     servers.write("h1", "leader", None)
     transact = StoredDatabase.transact
 
-    async def after_the_rival(self, *arguments):
-        value = json.dumps({"value": rival[1]}).encode()
-        servers.site.hosts.change(Put(patroni_key("db", servers.generation, rival[0]), value))
+    async def after_the_other_write(self, *arguments):
+        value = json.dumps({"value": other[1]}).encode()
+        servers.site.hosts.change(Put(patroni_key("db", servers.generation, other[0]), value))
         return await transact(self, *arguments)
 
-    monkeypatch.setattr(StoredDatabase, "transact", after_the_rival)
+    monkeypatch.setattr(StoredDatabase, "transact", after_the_other_write)
     assert not servers.tries(*step)
-    assert servers.listing().values[rival[0]] == rival[1]
+    assert servers.listing().values[other[0]] == other[1]
 
 
 @pytest.mark.parametrize(
