@@ -66,7 +66,9 @@ class Side:
         argv = (MUSTER, "--socket", self.first.socket, *arguments)
         with output.open("wb") as file:
             environ = {**os.environ, **self._environ}
-            done = subprocess.run(argv, env=environ, stdout=file, stderr=subprocess.PIPE, check=False)
+            done = subprocess.run(
+                argv, env=environ, stdout=file, stderr=subprocess.PIPE, check=False
+            )
         if done.returncode:
             sys.exit(f"bench bulk: muster {arguments[0]} has failed: {done.stderr.decode()}")
 

@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import trio
 
 from muster.base.files import write_atomically
-from muster.base.net.peers import serving
+from muster.base.net.peers import CONNECTION_ERRORS, serving
 from muster.base.polling import until_poll
 from muster.runtime.actions import NoParams, action
 from muster.runtime.agent import Agent, Every, first_looks
@@ -36,6 +36,7 @@ from muster.store.forward_server import ForwardServer
 from muster.store.forwarding import RETRY_INTERVAL_S, Forwarder
 from muster.store.journal_lifecycle import Founding
 from muster.store.leadership import Leadership
+from muster.store.paging import exchange
 from muster.store.proposals import ChangeOutcome, PendingChange, ResultOrError
 from muster.store.requests import DOWN, Fence, QuorumEvidence, Requests
 from muster.store.seat import Seat
@@ -45,12 +46,19 @@ from muster_protocol.base.wire.framing import encode
 from muster_protocol.base.wire.hello import Purpose
 from muster_protocol.base.wire.raft import Configuration, SeatRequest
 from muster_protocol.effects import Effect
-from muster_protocol.errors import OutcomeUnknown, Refused
+from muster_protocol.errors import OutcomeUnknown, Refused, StorageError
 from muster_protocol.health.sign_rules import DISK_HANG_S
 from muster_protocol.store import bootstrap
 from muster_protocol.store.commands import Command, Operation, StoreResult, check_operation
 from muster_protocol.store.history import Page, WatchKeys
-from muster_protocol.store.page_messages import PAGE_REQUESTS, DiskState, DiskStateWanted
+from muster_protocol.store.page_messages import (
+    LOST_SPANS,
+    PAGE_REQUESTS,
+    DiskState,
+    DiskStateWanted,
+    LostSpansWanted,
+)
+from muster_protocol.store.pages import Span
 from muster_protocol.store.quorum import Evidence
 from muster_protocol.store.raft.witness import Promises
 from muster_protocol.store.registry import Registry
@@ -432,6 +440,17 @@ class ConsistencyManager(Agent):
             raise Refused("down", DOWN)
         await voter.has_revision(revision, timeout_s=LAG_WAIT_S)
         return await voter.pager.loader.read(work)
+
+    async def lost_spans(self) -> list[Span]:
+        """The leader's damaged keys of which no voter has a copy. Errors: Refused."""
+        try:
+            if self.voter is not None and self.leads():
+                return await self.voter.pager.salvage.lost_spans()
+            if (leader := self.leader()) is not None:
+                return LOST_SPANS.decode(await exchange.ask(self._ports, leader, LostSpansWanted()))
+        except (*CONNECTION_ERRORS, StorageError) as error:
+            raise Refused("down", f"the leader cannot tell which data is lost: {error}") from error
+        return []
 
     def revision(self) -> int:
         """The newest revision of the store that this node knows of; there may be newer ones."""

@@ -56,6 +56,8 @@ from muster_protocol.errors import LocalError, RemoteError, StorageCorrupt, Stor
 from muster_protocol.limits import VOTER_NUMBERS
 from muster_protocol.membership.peers import Peer, peers_in
 from muster_protocol.store.commands import Command, Done, KeyValue, Put
+from muster_protocol.store.losses import Loss
+from muster_protocol.store.pages import PageName, spans_of
 from muster_protocol.store.raft.survivors import Survey, sole_voter
 from muster_protocol.store.raft.translation import call_of
 from muster_protocol.store.raft.witness import load_promises
@@ -89,6 +91,8 @@ class StoredVoter(msgspec.Struct, frozen=True):
     journal: Journal
     registry: Registry
     """The state with the whole log applied."""
+    loss: Loss = Loss()
+    """The agents that damaged pages have cost."""
 
     def survey(self, name: str) -> Survey:
         """The facts for a comparison with other survivors. `name`: the name of this node."""
@@ -139,9 +143,10 @@ def witness_survey(files: Files, name: str) -> Survey | None:
     )
 
 
-def read_voter(files: Files) -> StoredVoter | None:
+def read_voter(files: Files, *, salvages: bool = False) -> StoredVoter | None:
     """Read journal and snapshot; None if this node has no journal. Blocks. It changes nothing,
-    except that it finishes a replacement of the state which had begun before.
+    except that it finishes a replacement of the state which had begun before. `salvages`: verify
+    all pages, and go on without the damaged ones.
 
     Errors: StorageCorrupt, StorageError, ReleaseTooOld.
     """
@@ -155,7 +160,23 @@ def read_voter(files: Files) -> StoredVoter | None:
     registry = stored_state(store, manifest)
     registry.paged.cache.read = page_files.offline_reader(files, superblock.generation)
     entries = journal[applied + 1 - journal.first_index :]
-    return StoredVoter(superblock, journal, with_log(registry, applied, entries))
+    loss = _drop_damaged_pages(registry) if salvages else Loss()
+    registry = with_log(registry, applied, entries)
+    registry.lost_spans = ()
+    registry.mark_incomplete(loss.agents)
+    return StoredVoter(superblock, journal, registry, loss)
+
+
+def _drop_damaged_pages(registry: Registry) -> Loss:
+    table = registry.paged
+    damaged: set[PageName] = set()
+    for batch in page_files.batches(list(filter(None, table.names))):
+        try:
+            table.cache.read(batch)
+        except page_files.PagesDamaged as error:
+            damaged.update(error.names)
+    registry.lost_spans = spans_of(table.firsts, table.names, damaged)
+    return table.loading(lambda: registry.drop_spans(registry.lost_spans)) if damaged else Loss()
 
 
 def stored_peers(files: Files) -> tuple[Peer, ...]:

@@ -10,6 +10,7 @@ import restores the very same bytes, and all other values stay readable for tool
 from __future__ import annotations
 
 import base64
+import contextlib
 import math
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
@@ -33,6 +34,7 @@ INCOMPLETE: Final = "this export is incomplete"
 """The last line of a failed export begins with this."""
 
 _ERRORS: Final = (msgspec.MsgspecError, RemoteError, *ENCODING_ERRORS)
+_decode: Final = msgspec.msgpack.Decoder().decode
 
 
 class ExportedAgent(msgspec.Struct, frozen=True):
@@ -73,7 +75,7 @@ def to_line(agent: ExportedAgent) -> str:
         code=saved.code,
         state=_readable(saved.state) if saved.state else None,
         planned=[_Planned(*msgspec.structs.astuple(each)) for each in timers],
-        entries={key: _readable(value) for key, value in agent.entries.items()},
+        entries=dict(zip(agent.entries, _all_readable(list(agent.entries.values())), strict=True)),
     )
     return msgspec.json.encode(line).decode() + "\n"
 
@@ -130,6 +132,17 @@ def check_agent(agent: ExportedAgent) -> None:
         planned_in(agent.key, SAVED_STATES.decode(agent.saved))
     except _ERRORS as error:
         raise UsageError(f"the state of {agent.key} is damaged: {error}") from error
+
+
+def _all_readable(stored: list[bytes]) -> list[Any]:
+    """`_readable` for each. Most agents have only what JSON holds exactly, and checking all of it
+    at once takes a fifth of the time."""
+    with contextlib.suppress(*_ERRORS):
+        values = list(map(_decode, stored))
+        text = msgspec.json.encode(values)
+        if RAW.encode() not in text and list(map(encode, msgspec.json.decode(text))) == stored:
+            return values
+    return list(map(_readable, stored))
 
 
 def _readable(data: bytes) -> Any:

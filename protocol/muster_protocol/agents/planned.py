@@ -51,6 +51,10 @@ FORGET: Final = "muster.forget"
 RESET: Final = "muster.reset"
 """A call that every agent answers: an operator lets it begin with a new state."""
 
+RELOAD: Final = "muster.reload"
+"""A call that an agent with a key answers once it has a state of the given `revision` or a later
+one. An import has written that state."""
+
 MIGRATE: Final = "muster.migrate"
 """A call that every agent answers if it runs the given `code`: it converts some of its entries with
 keys `after` the given one. It returns the key after which to go on, or None."""

@@ -25,7 +25,7 @@ from typing import Final
 
 from muster_protocol.access.rights import ADMIN, Grant, Rights, refusal, rights_of
 from muster_protocol.agents import link
-from muster_protocol.agents.planned import FORGET, RESET, RETRY
+from muster_protocol.agents.planned import FORGET, RELOAD, RESET, RETRY
 from muster_protocol.errors import Refused
 from muster_protocol.shared.values import VARIABLE_CHANGED
 from muster_protocol.signals import signal as signals
@@ -86,7 +86,7 @@ class ProcessRights:
         if not self.may_use(call.agent):
             raise self.refusal(call.agent)
         is_foreign = self.scope is not None and call.agent.partition("/")[0] not in self._programs
-        if is_foreign and call.action in (RESET, RETRY, FORGET):
+        if is_foreign and call.action in (RESET, RETRY, FORGET, RELOAD):
             raise Refused("permission", f"an agent cannot send {call.action} to another program")
 
     def may_receive(self, signal_type: str) -> bool:

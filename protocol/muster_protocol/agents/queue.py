@@ -150,10 +150,13 @@ class _Job(msgspec.Struct, frozen=True, array_like=True):
 
 
 _JOBS: Final[Decoder[_Job]] = Decoder(_Job)
+_ARRAY_HEADERS: Final = frozenset(bytes([first]) for first in (*range(0x90, 0xA0), 0xDC))
 
 
 def is_unfinished(entry: bytes) -> bool:
     """Whether this entry of an agent is a job that waits or runs."""
+    if entry[:1] not in _ARRAY_HEADERS:  # a backup asks for each entry, and an error is slow
+        return False
     try:
         return _JOBS.decode(entry).phase in (WAITING, RUNNING)
     except RemoteError:

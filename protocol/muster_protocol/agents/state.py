@@ -66,6 +66,7 @@ from muster_protocol.store.commands import (
     Transacted,
     Transaction,
 )
+from muster_protocol.store.pages import INCOMPLETE
 from muster_protocol.types import UInt
 
 GROUP_BYTES_MAX: Final = TRANSACTION_BYTES_MAX // 4
@@ -212,8 +213,9 @@ REPLY_RETENTION_S: Final = 60.0
 """How long a reply is retained for deduplication. A caller retries a call for half of this
 time."""
 
-IMPORTING: Final = "importing"
-"""The `code` of an agent of which an import has stored only a part. It must not run."""
+IMPORTING: Final = INCOMPLETE
+"""The `code` of an agent of which an import has stored only a part, or that has lost a page. It
+must not run."""
 
 NEVER: Final = 253_402_214_400.0
 """The last day of the year 9999, which every release can print."""

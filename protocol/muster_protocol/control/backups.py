@@ -20,7 +20,7 @@ from muster_protocol.control.bases import (
     Result,
 )
 from muster_protocol.control.programs import ProgramParams
-from muster_protocol.control.store import BackupItem
+from muster_protocol.control.store import BackupItem, SalvageParams
 from muster_protocol.programs.records import ProgramName
 from muster_protocol.types import UInt
 
@@ -218,7 +218,7 @@ BACKUP_METHODS: Final[Mapping[str, Method]] = {
     "backup.store": Method(
         "items",
         ADMIN,
-        NoParams,
+        SalvageParams,
         BackupItem,
         "Iterate over the parts of a backup of the store. A node without a vote asks a voter.",
         typed="dump_store",

@@ -10,7 +10,7 @@ from typing import Any
 
 from muster_protocol.access.rights import EVERYTHING, Rights, refusal
 from muster_protocol.agents.link import is_reserved_signal
-from muster_protocol.agents.planned import RESET
+from muster_protocol.agents.planned import RELOAD, RESET
 from muster_protocol.control.bases import Params, Right
 from muster_protocol.control.methods import METHODS
 from muster_protocol.control.programs import AgentCallParams, ProgramParams
@@ -35,7 +35,7 @@ def check(method: str, params: Params, rights: Rights, *, who: str) -> None:
         raise refusal(who, rights, right.role, missing)
     if isinstance(params, SendParams) and is_reserved_signal(params.type):
         raise refusal(who, rights, "admin")  # the daemon's components act on these
-    if isinstance(params, AgentCallParams) and params.action == RESET:
+    if isinstance(params, AgentCallParams) and params.action in (RESET, RELOAD):
         check("programs.reset", ProgramParams(name=params.name), rights, who=who)
     if isinstance(params, VoteParams) and params.by and not rights.covers("use", params.by):
         raise refusal(who, rights, "use", params.by)  # the vote calls this agent

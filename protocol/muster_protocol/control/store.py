@@ -338,7 +338,13 @@ class KvWatchParams(Params, frozen=True, kw_only=True):
     after: UInt | None = None
 
 
-class BackupParams(Params, frozen=True, kw_only=True):
+class SalvageParams(Params, frozen=True, kw_only=True, omit_defaults=True):
+    """`salvage`: verify all pages first, and go on without those that cannot be repaired."""
+
+    salvage: bool = False
+
+
+class BackupParams(SalvageParams, frozen=True, kw_only=True):
     """`stale`: back up this node's replica, without asking the quorum."""
 
     stale: bool = False
@@ -488,11 +494,12 @@ class BackupHeader(Result, frozen=True, kw_only=True):
 
 class BackupItem(Result, frozen=True, kw_only=True):
     """The stream sends the header, then slices of the state, then their number. Without that number
-    the backup is incomplete."""
+    the backup is incomplete. With it, `lacks` names the agents that `salvage` has cost."""
 
     header: BackupHeader | None = None
     slice: bytes = b""
     slices: int | None = None
+    lacks: str = ""
 
 
 class KeyChange(Result, frozen=True, kw_only=True):

@@ -214,6 +214,14 @@ class ListPlans(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=14):
     limit: Annotated[int, msgspec.Meta(ge=1, le=LIST_KEYS_MAX)] = 128
 
 
+class Abandon(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=15):
+    """Delete these sorted spans of agents' data, which no voter can read (`losses`). Each is a
+    first key and the key after its end. If a condition fails, the result is a `Conflict`."""
+
+    conditions: Annotated[tuple[Condition, ...], msgspec.Meta(max_length=TRANSACTION_MAX)]
+    spans: tuple[tuple[str, str], ...]
+
+
 Operation = (
     Put
     | Get
@@ -229,6 +237,7 @@ Operation = (
     | Summarize
     | Measure
     | ListPlans
+    | Abandon
 )
 """A leader proposes a new kind only if `versions` says that every member knows it."""
 
@@ -487,7 +496,7 @@ def is_result_of(result: StoreResult, operation: Operation) -> bool:
     if isinstance(result, Transacted):
         return isinstance(operation, Transaction | BulkTransaction)
     if isinstance(result, Done):
-        returns_no_entry = isinstance(operation, List | ListPlans | Raise)
+        returns_no_entry = isinstance(operation, List | ListPlans | Raise | Abandon)
         has_own_result = type(operation) in _WITH_OWN_RESULT
         return (result.entry is None) == returns_no_entry and not has_own_result
     if isinstance(result, Summarized):

@@ -19,7 +19,7 @@ def is_removal(operation: commands.Operation) -> bool:
     """Whether this begins, continues or ends the removal of a program. A read-only store takes
     that, because the program's data may be what has filled the disks."""
     if not isinstance(operation, commands.Transaction):
-        return isinstance(operation, commands.Purge)
+        return isinstance(operation, commands.Purge | commands.Abandon)
     others = [change for change in operation.then if not change.key.startswith(TASKS)]
     has_task = len(others) < len(operation.then)
     return has_task and all(isinstance(change, commands.Delete) for change in others)

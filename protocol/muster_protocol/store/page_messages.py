@@ -8,7 +8,7 @@ import msgspec
 
 from muster_protocol.base.wire.framing import Decoder
 from muster_protocol.base.wire.raft import Manifest
-from muster_protocol.store.pages import PageName
+from muster_protocol.store.pages import PageName, Span
 from muster_protocol.types import UInt
 
 REQUEST_PAGES_MAX: Final = 256
@@ -32,6 +32,10 @@ class DiskStateWanted(msgspec.Struct, frozen=True, array_like=True, tag=3):
     """The reply is a `DiskState`. A member without a seat answers, too."""
 
 
+class LostSpansWanted(msgspec.Struct, frozen=True, array_like=True, tag=4):
+    """The reply has the spans of this voter's damaged pages of which no other voter has a copy."""
+
+
 class DiskState(msgspec.Struct, frozen=True, array_like=True):
     """`is_unmigrated`: this replica keeps the agents' data in memory, for lack of space.
     `has_pages`: it has begun to write pages."""
@@ -41,9 +45,10 @@ class DiskState(msgspec.Struct, frozen=True, array_like=True):
     has_pages: bool = False
 
 
-PageRequest = PagesWanted | FreshSnapshotWanted | DiskStateWanted
+PageRequest = PagesWanted | FreshSnapshotWanted | DiskStateWanted | LostSpansWanted
 
 PAGE_REQUESTS: Final[Decoder[PageRequest]] = Decoder(PageRequest)
 SENT_PAGES: Final[Decoder[dict[PageName, bytes]]] = Decoder(dict[PageName, bytes])
 FRESH_SNAPSHOTS: Final[Decoder[Manifest | None]] = Decoder(Manifest | None)
+LOST_SPANS: Final[Decoder[list[Span]]] = Decoder(list[Span])
 DISK_STATES: Final[Decoder[DiskState]] = Decoder(DiskState)

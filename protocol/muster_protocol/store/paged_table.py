@@ -16,6 +16,7 @@ from __future__ import annotations
 import bisect
 import collections
 import contextlib
+import itertools
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, TypeVar
@@ -26,7 +27,15 @@ from muster_protocol.errors import StorageError
 from muster_protocol.store.commands import KeyValue
 from muster_protocol.store.divergence import hash_of
 from muster_protocol.store.page_cache import PageCache
-from muster_protocol.store.pages import NotLoaded, PageName, ReadPages, entries_in, seal, totals_of
+from muster_protocol.store.pages import (
+    LAST_BOUND,
+    NotLoaded,
+    PageName,
+    ReadPages,
+    entries_in,
+    seal,
+    totals_of,
+)
 from muster_protocol.store.usage import STATES, entry_size, has_plans
 
 T = TypeVar("T")
@@ -76,18 +85,30 @@ class CapturedPages(msgspec.Struct, frozen=True):
     unwritten: dict[PageName, bytes]
     read: ReadPages
 
-    def entries(self) -> Iterator[KeyValue]:
-        """All entries in order, once. Blocks. Errors: StorageError."""
-        for start in range(0, len(self.names), READ_AHEAD_PAGES):
-            names = self.names[start : start + READ_AHEAD_PAGES]
+    def runs(self, first: str = "", end: str | None = None) -> Iterator[list[KeyValue]]:
+        """The entries of each page that may have keys of this range, in order. Blocks. Errors:
+        StorageError."""
+        stop = len(self.firsts) if end is None else bisect.bisect_left(self.firsts, end)
+        for start in range(bisect.bisect_right(self.firsts, first) - 1, stop, READ_AHEAD_PAGES):
+            names = self.names[start : min(stop, start + READ_AHEAD_PAGES)]
             stored = [name for name in names if name and name not in self.unwritten]
             loaded = self.read(stored) if stored else {}
             for position, name in enumerate(names, start):
                 if name:
-                    yield from entries_in(self.unwritten.get(name) or loaded[name])
+                    yield entries_in(self.unwritten.get(name) or loaded[name])
                 else:
-                    entries = self.changed.pop(self.firsts[position])
-                    yield from (entries[key] for key in sorted(entries))
+                    entries = self.changed[self.firsts[position]]
+                    yield [entries[key] for key in sorted(entries)]
+
+    def entries(self) -> Iterator[KeyValue]:
+        """All entries in order. Blocks. Errors: StorageError."""
+        return itertools.chain.from_iterable(self.runs())
+
+    def scan(self, first: str, end: str) -> Iterator[KeyValue]:
+        """The entries of a range, in order. Blocks. Errors: StorageError."""
+        runs = self.runs(first, end)
+        parts = ([entry for entry in run if first <= entry.key < end] for run in runs)
+        return itertools.chain.from_iterable(parts)
 
 
 class PagedTable:
@@ -109,6 +130,11 @@ class PagedTable:
         self._unhashed: dict[_OpenPage, None] = {}
         self._unsettled: dict[str, None] = {}
         """The first keys of the pages that this command has made too large or too small."""
+
+    @property
+    def firsts(self) -> Sequence[str]:
+        """The first key of each page."""
+        return self._firsts
 
     def use_directory(self, firsts: list[str], names: list[PageName]) -> None:
         """Give an empty table the pages of a snapshot."""
@@ -155,13 +181,16 @@ class PagedTable:
             for key in sorted(key for key in entries if first <= key < end):
                 yield entries[key]
 
-    def measure(self, first: str, end: str) -> tuple[int, int]:
-        """The number and the size of the entries in a range. It reads the pages at both ends."""
+    def measure(self, first: str, end: str, *, reads_whole: bool = True) -> tuple[int, int]:
+        """The number and the size of the entries in a range. It reads the pages at both ends.
+        Without `reads_whole`, it reads only those that also have other keys."""
         keys = 0
         size = 0
         positions = self._positions(first, end)
         for position in positions:
-            if self.names[position] and positions[0] < position < positions[-1]:
+            is_inner = positions[0] < position < positions[-1]
+            is_spared = is_inner or (not reads_whole and self._lies_within(position, first, end))
+            if self.names[position] and is_spared:
                 totals = totals_of(self.names[position])
                 keys += totals.keys
                 size += totals.size
@@ -210,6 +239,10 @@ class PagedTable:
             return range(0)
         start = bisect.bisect_right(self._firsts, first) - 1
         return range(start, bisect.bisect_left(self._firsts, end))
+
+    def _lies_within(self, position: int, first: str, end: str) -> bool:
+        following = self._firsts[position + 1 : position + 2] or [LAST_BOUND]
+        return first <= self._firsts[position] and following[0] <= end
 
     def _is_cold(self, position: int) -> bool:
         is_open = self._firsts[position] in self._open
@@ -266,6 +299,19 @@ class PagedTable:
                     self.delete(key)
             self._drop_pages(positions[1:-1])
         return size_before - self.size
+
+    def discard(self, first: str, end: str) -> None:
+        """Delete a range that this command has measured without `reads_whole`. The pages at its
+        ends stay open, so any key of the range can be set next."""
+        positions = self._positions(first, end)
+        for position in (positions[0], positions[-1]):
+            if self._lies_within(position, first, end):
+                own_first = self._firsts[position]
+                self._drop_pages(range(position, position + 1))
+                self._firsts.insert(position, own_first)
+                self.names.insert(position, _CHANGED)
+                self._open[own_first] = _OpenPage()
+        self.delete_range(first, end)
 
     def _changing(self, position: int) -> _OpenPage:
         if (page := self._open.get(self._firsts[position])) is None:

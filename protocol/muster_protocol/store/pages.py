@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import hashlib
 import struct
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from typing import Annotated, Final, NamedTuple
 
 import msgspec
@@ -22,6 +22,15 @@ from muster_protocol.store.usage import ENTRIES, STATES
 
 PAGED: Final = ("\0apart/", "\0before/", ENTRIES, STATES)
 """Keys with these prefixes are in pages. All others are *resident*: they stay in memory."""
+
+INCOMPLETE: Final = "importing"
+"""The `code` of an agent that has only a part of its data. Release 0.6.0 refuses to run it, too."""
+
+LAST_BOUND: Final = "\1"
+"""All paged keys come before this one."""
+
+Span = tuple[str, str]
+"""The keys from a first one up to, but without, another one."""
 
 _DIGEST_BYTES: Final = 16
 _NAME: Final = struct.Struct(f">{_DIGEST_BYTES}s{FINGERPRINT_BYTES}sII?")
@@ -71,6 +80,18 @@ def totals_of(name: PageName) -> Totals:
 def size_of_pages(names: Iterable[PageName]) -> int:
     """The size of these pages together. They take about a tenth more on a disk."""
     return sum(_NAME.unpack(name)[3] for name in names)
+
+
+def spans_of(
+    firsts: Sequence[str], names: Sequence[PageName], wanted: Container[PageName]
+) -> list[Span]:
+    """The keys of the wanted pages of a directory. Neighbours share one span."""
+    spans: list[Span] = []
+    for first, end, name in zip(firsts, [*firsts[1:], LAST_BOUND], names, strict=True):
+        if name in wanted:
+            is_next = bool(spans) and spans[-1][1] == first
+            spans.append((spans.pop()[0] if is_next else first, end))
+    return spans
 
 
 def entries_in(data: bytes) -> list[KeyValue]:

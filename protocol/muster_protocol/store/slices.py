@@ -11,7 +11,9 @@ piece by piece while keeping old values, which pays off only from a million smal
 
 from __future__ import annotations
 
+import bisect
 import heapq
+import itertools
 import operator
 from collections.abc import Iterable, Iterator
 from typing import Final
@@ -109,7 +111,17 @@ class Captured(msgspec.Struct, frozen=True):
 
     def all_entries(self) -> Iterator[KeyValue]:
         """The resident and the paged entries, in order. Blocks. Errors: StorageError."""
-        return merged(self._resident_entries(), self.pages.entries())
+        return itertools.chain.from_iterable(self._runs())
+
+    def _runs(self) -> Iterator[Iterable[KeyValue]]:
+        """Few pages have resident keys between their own, so only those are merged."""
+        resident = self._resident_entries()
+        passed = 0
+        for run in filter(None, self.pages.runs()):
+            before = bisect.bisect_left(self.keys, run[-1].key) - passed
+            yield merged(itertools.islice(resident, before), run) if before else run
+            passed += before
+        yield resident
 
     def _resident_entries(self) -> Iterator[KeyValue]:
         """This consumes `entries`, so that a value which the store overwrites is freed without
@@ -169,10 +181,3 @@ def pages_named_in(slices: Iterable[bytes]) -> list[PageName]:
         elif not isinstance(part, HeaderSlice):
             break
     return names
-
-
-def entries_of_backup(slices: Iterable[bytes]) -> Iterator[KeyValue]:
-    """All entries in the slices of a backup, in order. Errors: RemoteError."""
-    for part in map(SLICES.decode, slices):
-        if isinstance(part, EntriesSlice):
-            yield from part.entries

@@ -177,6 +177,8 @@ def paged_keys(operation: commands.Operation) -> list[str]:
         keys = [operation.state.key, *(operation.prefix + name for name in names)]
     elif isinstance(operation, commands.Purge):
         keys = operation.prefixes
+    elif isinstance(operation, commands.Abandon):
+        keys = [STATES]  # only its rehearsal shows which
     elif isinstance(operation, commands.DeletePrefix):
         keys = [operation.prefix]
     return [key for key in keys if key.startswith(PAGED)]

@@ -102,6 +102,12 @@ class Usage(msgspec.Struct):
         if program := owner_of(key):
             _add(self.programs, program, growth)
 
+    def lose(self, program: str, *, size: int, states: int) -> None:
+        """A program has lost data that nobody can read, so the codes of its states are unknown."""
+        _add(self.programs, program, -size)
+        if states and (left := sum(self.states.pop(program).values()) - states):
+            self.states[program] = {_ANY_CODE: left}
+
     def _count_state(self, program: str, old_code: str | None, new_code: str | None) -> None:
         codes = self.states.setdefault(program, {})
         if old_code is not None:

@@ -46,6 +46,7 @@ REQUIRED: Final[Mapping[type, features.Feature]] = {
     commands.Purge: features.LIFE_CYCLE,
     commands.Summarize: features.LIFE_CYCLE,
     commands.ListPlans: features.PAGES,
+    commands.Abandon: features.SALVAGE,
     commands.Measure: features.LIFE_CYCLE,
 }
 """The feature that added each operation, without those of version 0. The leader checks separately,

@@ -73,6 +73,8 @@ class ArchiveWanted(msgspec.Struct, frozen=True, array_like=True, tag="archive")
 class StoreWanted(msgspec.Struct, frozen=True, array_like=True, tag="store"):
     """The first message to a voter. Each `Piece` of the reply is an item of `store.backup`."""
 
+    salvage: bool = False
+
 
 class Began(msgspec.Struct, frozen=True, array_like=True, tag="began"):
     """The host has accepted. `wall`: of an export, when the volume looked like this."""

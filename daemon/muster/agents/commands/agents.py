@@ -188,6 +188,8 @@ muster state list orders --failed   # ... of which something has failed
 muster state reset cart/anna        # deletes the state of one of them
 muster state export cart > carts.jsonl
 muster state import cart carts.jsonl
+muster state export cart --backup /var/backups/muster --key anna > anna.jsonl
+muster state import cart anna.jsonl --replace   # while the others keep serving
 muster state migrate cart           # converts all keys for the present code
 """
 

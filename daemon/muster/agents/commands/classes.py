@@ -6,6 +6,7 @@ import contextlib
 import functools
 import itertools
 import time
+from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -34,10 +35,22 @@ def add_verbs(verbs: Verbs) -> None:
     listing.add_argument("--failed", action="store_true", help="list only those with a problem")
     export = verbs.add("export", "print all agents of a keyed class as JSON lines")
     export.add_argument("name", metavar="NAME", help=A_CLASS)
-    importing = verbs.add("import", "restore exported agents into a stopped keyed class")
+    export.add_argument(
+        "--backup",
+        metavar="DIR",
+        help="read this backup, or the newest complete one in DIR, in place of the cluster",
+    )
+    export.add_argument(
+        "--key", action="append", help="with --backup: only this agent (may be repeated)"
+    )
+    importing = verbs.add("import", "restore exported agents into a keyed class")
     importing.add_argument("name", metavar="NAME", help=A_CLASS)
     importing.add_argument("file", metavar="FILE", help="the export; - for standard input")
-    importing.add_argument("--replace", action="store_true", help="overwrite agents that exist")
+    importing.add_argument(
+        "--replace",
+        action="store_true",
+        help="overwrite agents that exist, also while the class runs",
+    )
     migrate = verbs.add(
         "migrate", "convert the states and entries of all keys for the present code"
     )
@@ -114,6 +127,12 @@ def _agents_view(name: str, result: AgentsResult) -> list[Block]:
 
 
 def _export(args: argparse.Namespace, context: Context) -> int:
+    if args.key:
+        raise UsageError("--key needs --backup; muster state show prints a live agent")
+    return print_export(context.client.states.export_lines(args.name), context)
+
+
+def print_export(lines: Iterable[str], context: Context) -> int:
     """The end of each line goes out with the next one. So the last line is broken, and no import
     accepts the file, even if this process is killed."""
     from muster_protocol.agents.export_lines import INCOMPLETE, LINE_END
@@ -121,7 +140,7 @@ def _export(args: argparse.Namespace, context: Context) -> int:
     count = 0
     held_back = ""
     try:
-        for line in context.client.states.export_lines(args.name):
+        for line in lines:
             context.terminal.write_bytes((held_back + line.removesuffix(LINE_END)).encode())
             held_back = LINE_END
             count += 1
@@ -162,7 +181,9 @@ def _import(args: argparse.Namespace, context: Context) -> int:
         message = f"skipped {_agents(len(result.skipped))} with a saved state: {keys}"
         context.terminal.error(message, "--replace overwrites them")
         return Exit.CONFLICT
-    context.terminal.note(f"next: muster start {args.name}")
+    rows = context.client.programs.list(args.name).programs
+    if not any(row.program is not None and row.program.is_wanted for row in rows):
+        context.terminal.note(f"next: muster start {args.name}")
     return Exit.OK
 
 

@@ -9,6 +9,8 @@ from typing import Final
 import msgspec
 
 from muster.agents.caller import AgentCaller
+from muster.agents.handlers.exports import VoterExport
+from muster.agents.handlers.lost_pages import give_up_pages, loss_since
 from muster.agents.handlers.ports import AgentHandlerContext
 from muster.agents.handlers.restarts import (
     RESTART_TIMEOUT_S,
@@ -20,18 +22,18 @@ from muster.agents.handlers.stored_tasks import agent_store, has_tasks, restart
 from muster.agents.stored import migration, sizes, tasks, transfer
 from muster.agents.stored.access import AgentStore
 from muster.control.requests import Caller, Handlers
-from muster.store.handlers.stored_records import StoredRecords, require_feature
+from muster.store.handlers.stored_records import StoredRecords, consistency_of, require_feature
 from muster_protocol.agents import link
 from muster_protocol.agents.entries import PURGE_MARKER
 from muster_protocol.agents.offsets import as_shown
-from muster_protocol.agents.planned import RESET, PlannedAction, planned_in, without
+from muster_protocol.agents.planned import RELOAD, RESET, PlannedAction, planned_in, without
 from muster_protocol.agents.state import APARTS, SAVED_STATES, STATE_BYTES_MAX, SavedState
 from muster_protocol.base import features
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.control import programs as p
 from muster_protocol.control import states as s
 from muster_protocol.control.bases import DoneResult, NoParams
-from muster_protocol.errors import Refused, UsageError
+from muster_protocol.errors import OutcomeUnknown, Refused, UsageError
 from muster_protocol.programs.agent_names import called_name, full_name, instance_of
 from muster_protocol.programs.records import (
     ALLOCATIONS,
@@ -66,7 +68,9 @@ class StateHandlers(Handlers[AgentHandlerContext]):
         await (await self._store_for("an export")).keyed_class(params.name)
         store = AgentStore(self._read_patiently)
         self._audit.command(caller, "state export", {"program": params.name})
-        async with aclosing(transfer.export(store, params.name)) as pieces:
+        is_voter = consistency_of(self._node).voter is not None
+        local = VoterExport(self._node, params.name).pieces
+        async with aclosing(local() if is_voter else transfer.export(store, params.name)) as pieces:
             async for piece in pieces:
                 yield piece
 
@@ -83,8 +87,32 @@ class StateHandlers(Handlers[AgentHandlerContext]):
         store = await self._store_for("an import")
         fields = {"program": params.name, "agents": len(params.pieces), "replace": params.replace}
         self._audit.command(caller, "state import", fields)
-        may_stage = features.STAGED_IMPORTS.in_cluster(self._node.cluster_version())
-        return await transfer.import_pieces(store, params, self._clock, may_stage=may_stage)
+        version = self._node.cluster_version()
+        may_stage = features.STAGED_IMPORTS.in_cluster(version)
+        reload = self._reload if features.LIVE_IMPORTS.in_cluster(version) else None
+        revision = consistency_of(self._node).revision()
+        try:
+            return await transfer.import_pieces(
+                store, params, self._clock, may_stage=may_stage, reload=reload
+            )
+        except Refused as refused:
+            if not (params.replace and await give_up_pages(self._node, params.name, refused)):
+                raise
+            loss = await loss_since(self._node, revision) or "pages are damaged"
+            reason = f"{loss}, and were given up now: repeat the import, with all of these agents"
+            raise Refused("conflict", reason) from refused
+
+    async def _reload(self, agent_name: str, revision: int) -> None:
+        """Errors: Refused."""
+        imported = f"{agent_name} is imported, but may still use its earlier data"
+        try:
+            outcome = await self._call(agent_name, RELOAD, {"revision": revision})
+        except (Refused, OutcomeUnknown) as error:
+            raise Refused("failed", f"{imported} ({error}): repeat the import") from error
+        if outcome.refusal == "failed":
+            raise Refused("failed", f"{agent_name} is imported, but cannot run: {outcome.why}")
+        if outcome.refusal:  # its process still runs an earlier release
+            raise Refused("failed", f"{imported}: muster restart {agent_name.partition('/')[0]}")
 
     async def states_migrate(self, params: p.AgentsParams, caller: Caller) -> s.MigrationPage:
         store = await self._store_for("a migration of all keys")
@@ -99,7 +127,7 @@ class StateHandlers(Handlers[AgentHandlerContext]):
     async def _whole_program(self, agent_name: str) -> Program:
         """The program of an agent, once no import is halfway through replacing one."""
         program = await agent_program(StoredRecords(self._node), agent_name)
-        if program.keyed and not program.is_wanted:
+        if program.keyed:
             await tasks.finish_import(agent_store(self._node), agent_name.partition("/")[0])
         return program
 
@@ -183,13 +211,14 @@ class StateHandlers(Handlers[AgentHandlerContext]):
 
     async def _reset_one(self, agent_name: str) -> None:
         """Have the host of an agent reset it. Errors: Refused, OutcomeUnknown."""
-        session = self._node.entropy.token_bytes(16).hex()
-        call = link.AgentCall(0, agent_name, RESET, encode({}), session, 1)
-        outcome = await self._calling().call(
-            call, deadline=self._node.clock.now() + RESTART_TIMEOUT_S
-        )
+        outcome = await self._call(agent_name, RESET, {})
         if outcome.refusal:
             raise Refused(outcome.refusal, outcome.why)
+
+    async def _call(self, agent_name: str, action: str, params: object) -> link.CallOutcome:
+        session = self._node.entropy.token_bytes(16).hex()
+        call = link.AgentCall(0, agent_name, action, encode(params), session, 1)
+        return await self._calling().call(call, deadline=self._clock.now() + RESTART_TIMEOUT_S)
 
 
 async def forget_while_stopped(

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from typing import Final
 
+from muster.agents.handlers.lost_pages import give_up_pages, loss_since
 from muster.agents.stored import tasks
 from muster.agents.stored.access import AgentStore
 from muster.base.notices import RateLimitedNotices
 from muster.base.polling import next_poll
 from muster.store.access import StoreAccess
-from muster.store.handlers.stored_records import StoredRecords
+from muster.store.handlers.stored_records import StoredRecords, consistency_of
 from muster_protocol.base import features
 from muster_protocol.effects import Notify
 from muster_protocol.errors import MusterError, OutcomeUnknown, Refused
@@ -44,10 +45,22 @@ async def finish_tasks(node: StoreAccess) -> None:
         for entry in leadership.entries(TASKS.removesuffix("/")) if leadership else ():
             name = entry.key.removeprefix(TASKS)
             try:
-                await tasks.finish(agent_store(node), name, clock, within_s=CHECK_INTERVAL_S)
+                await _finish(node, name, within_s=CHECK_INTERVAL_S)
             except MusterError as error:
                 fields = {"program": name, "reason": str(error)}
                 notices.report(name, Notify("programs.task.delayed", Severity.WARNING, fields))
+
+
+async def _finish(node: StoreAccess, name: str, *, within_s: float) -> bool:
+    """As `tasks.finish`, but a lost page does not stop the task."""
+    deadline = node.clock.now() + within_s
+    while True:
+        try:
+            left_s = deadline - node.clock.now()
+            return await tasks.finish(agent_store(node), name, node.clock, within_s=left_s)
+        except Refused as refused:
+            if not await give_up_pages(node, name, refused):
+                raise
 
 
 async def remove(
@@ -55,14 +68,18 @@ async def remove(
 ) -> str:
     """Remove a program. Returns the message for the user; "" if there was no such program."""
     store = agent_store(node)
+    revision = consistency_of(node).revision()
     was_there = await tasks.begin_removal(store, name, code, expected)
     try:
-        if await tasks.finish(store, name, node.clock, within_s=REMOVAL_S):
-            return f"{name} is removed" if was_there else ""
-        rest = "the cluster deletes the rest of its data"
+        has_ended = await _finish(node, name, within_s=REMOVAL_S)
+        loss = await loss_since(node, revision)
     except (Refused, OutcomeUnknown) as error:
         rest = f"the cluster deletes the rest of its data later ({error})"
-    return f"{name} is removed, and {rest}: muster state list"
+        return f"{name} is removed, and {rest}: muster state list"
+    if has_ended and not was_there:
+        return ""
+    rest = "" if has_ended else ", and the cluster deletes the rest of its data: muster state list"
+    return f"{name} is removed{rest}" + (f"; {loss}, and were given up" if loss else "")
 
 
 async def await_removal(node: StoreAccess, name: str) -> None:
@@ -90,7 +107,7 @@ async def restart(
     await tasks.begin_restart(store, name, earlier, expected)
     goes_on = f"the cluster finishes this change of {name} by itself: muster state list"
     try:
-        has_ended = await tasks.finish(store, name, node.clock, within_s=within_s)
+        has_ended = await _finish(node, name, within_s=within_s)
     except Refused as error:
         raise OutcomeUnknown(f"the store does not answer now; {goes_on}") from error
     if not has_ended:

@@ -21,15 +21,21 @@ from muster.runtime.host import HostState
 from muster_protocol.agents.gate import Gate
 from muster_protocol.agents.link import (
     CALL_S_MAX,
+    PARAMS,
     AgentCall,
     AgentOpened,
+    CallOutcome,
+    CallReply,
+    NotHere,
     OpenAgent,
     SignalForAgent,
     ToAgent,
 )
-from muster_protocol.agents.planned import MIGRATE, RESET, planned_in
+from muster_protocol.agents.ownership import SUPERSEDED
+from muster_protocol.agents.planned import MIGRATE, RELOAD, RESET, planned_in
 from muster_protocol.agents.process_control import StartAgent
 from muster_protocol.agents.state import CLOCK_CHANGE_S, SAVED_STATES, SavedState
+from muster_protocol.base.wire.framing import encode
 from muster_protocol.effects import DeadlineReached
 
 Delivery = tuple[AgentCall, Respond] | SignalForAgent
@@ -119,7 +125,8 @@ class KeyedRun(AgentRun):
         was_ahead = opened.saved_wall - self._clock.wall() >= CLOCK_CHANGE_S
         # The state of another version is saved anew, so that `migrate` can be dropped one day.
         before = SAVED_STATES.decode(opened.value) if opened.value and saved.state else saved
-        if self._has_expired:  # its replies go, too
+        is_imported = opened.value and not before.epoch and before.forgotten
+        if self._has_expired or is_imported:  # its replies have gone, too
             saved = replace(saved, forgotten=opened.revision)
         return Gate(
             saved,
@@ -169,12 +176,26 @@ class KeyedRun(AgentRun):
         if self._host is None:
             self._waiting.append(delivery)
             return
+        if not isinstance(delivery, SignalForAgent) and delivery[0].action == RELOAD:
+            self._reload(*delivery)
+            return
         if self.marked and (isinstance(delivery, SignalForAgent) or delivery[0].action != MIGRATE):
             self._record_use()
         if isinstance(delivery, SignalForAgent):
             self.receive(delivery)
         else:
             self.receive_call(*delivery)
+
+    def _reload(self, call: AgentCall, caller: Respond) -> None:
+        """With an older state, this run ends, and the caller's retry wakes the next one."""
+        assert self._ownership is not None
+        revision = PARAMS.decode(call.params).get("revision")
+        if isinstance(revision, int) and self._ownership.revision < revision:
+            if not self._ownership.is_saving:  # or the next run could get that save's replies
+                self._do(SUPERSEDED)
+            caller(NotHere(0))
+        else:
+            caller(CallReply(0, encode(CallOutcome())))
 
     def _record_use(self) -> None:
         """Give the state a revision after the newest mark, even if the agent only reads."""

@@ -538,8 +538,8 @@ def taken_over(opened: AgentOpened, start: StartAgent, agent: Agent, *, wall: fl
         return SavedState(start.epoch, start.code, state)
     saved = SAVED_STATES.decode(opened.value)
     if saved.code == IMPORTING:
-        fix = "repeat muster state import, or reset it, which deletes its data"
-        raise UsageError(f"its import was interrupted: {fix}")
+        fix = "use muster state import --replace, or reset it, which deletes its data"
+        raise UsageError(f"its import was interrupted, or its data were damaged: {fix}")
     was = opened.saved_wall
     # If the clock of the last host was ahead, this one would wait for as long.
     if was > wall:

@@ -9,14 +9,13 @@
    No commit of this step grows the store or a quota, so it also works if they are full.
 
 A backup may be taken at any of these steps. A whole restore brings back the task. Whoever reads
-single agents from a backup has to use `after_move`.
+single agents from a backup has to use `stored_agents`.
 
 Rejected: a command of the store that moves all entries at once. A voter would pause for seconds.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
 from msgspec.structs import replace
@@ -73,27 +72,6 @@ async def move_some(store: AgentStore, task: KeyValue, agent: str) -> None:
     elif (head := await store.read(head_of(agent))) is not None:
         end = (Put(state.key, head.value), Delete(head.key), Delete(task.key))
         await store.commit(Transaction(guards, end))
-
-
-def after_move(
-    stored: Callable[[], Iterable[KeyValue]], task: KeyValue, agent: str
-) -> Iterator[KeyValue]:
-    """The keys of a backup that has this task, with the agent's data as the task would leave them.
-    `stored` reads the backup from its beginning."""
-    wanted = (STATES + agent, head_of(agent))
-    found = {each.key: each for each in stored() if each.key in wanted}
-    state = found.get(STATES + agent)
-    if state is None or state.value != BLANK:  # it was reset meanwhile
-        yield from stored()
-        return
-    has_old_entries = state.revision == task.revision
-    for each in stored():
-        if each.key == state.key:
-            yield replace(each, value=found[head_of(agent)].value)
-        elif each.key.startswith(staged_entries_of(agent)):
-            yield _moved(each, agent)
-        elif not (has_old_entries and each.key.startswith(entries_of(agent))):
-            yield each
 
 
 def _moved(staged: KeyValue, agent: str) -> KeyValue:

@@ -1,8 +1,8 @@
 """Exports and imports the agents of a keyed class.
 
-An export reads each agent as one save has left it, while the class runs. An import needs the class
-stopped, because a shard caches its agents and their due times. Each of its writes has the condition
-that the program is unchanged.
+An export reads each agent as one save has left it, while the class runs. Each write of an import
+has the condition that the program is unchanged. If the class runs, an awake agent cannot save after
+such a write, but it keeps its old data and due times until it is told to reload.
 
 An agent that exceeds one commit is imported through `staging`. Before cluster version 8, it instead
 stays blank and has the `PURGE_MARKER` until its last piece. So after an interrupted import, no
@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import AsyncGenerator, Iterator, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
@@ -26,7 +26,7 @@ from muster.agents.stored.tasks import POLL_INTERVAL_S, finish_import
 from muster_protocol.agents.entries import PURGE_MARKER
 from muster_protocol.agents.export_lines import ExportedAgent, check_agent
 from muster_protocol.agents.staged import BLANK, directory_of, head_of, staged_entries_of
-from muster_protocol.agents.state import SAVED_STATES
+from muster_protocol.agents.state import IMPORTING, SAVED_STATES
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.control.states import (
     AgentPiece,
@@ -55,6 +55,9 @@ from muster_protocol.store.usage import ENTRY_BYTES
 
 if TYPE_CHECKING:
     from muster.base.world import Clock
+
+Reload = Callable[[str, int], Awaitable[None]]
+"""Makes the agent with this user-facing name use a state of this revision, or a later one."""
 
 READS_MAX: Final = 20
 """How often an export reads an agent that changes meanwhile."""
@@ -113,6 +116,9 @@ async def _read_agent(store: AgentStore, agent: str) -> list[AgentPiece]:
             state = await store.read(STATES + agent)
         if state is None or _is_blank(state.value):
             return []
+        if SAVED_STATES.decode(state.value).code == IMPORTING:
+            reason = f"{called_name(agent)} is damaged: export on a voter, which leaves it out"
+            raise Refused("failed", reason)
         if state.revision <= listed.revision:  # each save of an entry also writes the state
             entries = {each.key[len(prefix) :]: each.value for each in listed.entries}
             saved = encode(replace(SAVED_STATES.decode(state.value), answers={}))
@@ -122,17 +128,23 @@ async def _read_agent(store: AgentStore, agent: str) -> list[AgentPiece]:
 
 
 async def import_pieces(
-    store: AgentStore, params: ImportParams, clock: Clock, *, may_stage: bool = True
+    store: AgentStore,
+    params: ImportParams,
+    clock: Clock,
+    *,
+    may_stage: bool = True,
+    reload: Reload | None = None,
 ) -> PiecesResult:
-    """Store pieces in a stopped class. Errors: Refused, UsageError."""
+    """Store pieces. Without `reload`, the class must be stopped. Errors: Refused, UsageError."""
     name = params.name
     for piece in params.pieces:
         check_agent(ExportedAgent(piece.key, piece.saved or BLANK, piece.entries))
     program, is_unchanged = await store.keyed_class(name)
-    if program.is_wanted:
-        raise Refused("conflict", f"an import needs {name} stopped: muster stop {name}")
+    if program.is_wanted and not (params.replace and reload):
+        fix = f"muster stop {name}" + (", or use --replace" if reload else "")
+        raise Refused("conflict", f"an import needs {name} stopped: {fix}")
     deadline = clock.now() + STOPPED_WITHIN_S
-    while await store.is_running(name):
+    while not program.is_wanted and await store.is_running(name):
         if clock.now() >= deadline:
             raise Refused("conflict", f"{name} has not stopped yet: muster ps {name}")
         await clock.sleep(POLL_INTERVAL_S)
@@ -144,6 +156,9 @@ async def import_pieces(
     rest = [piece for piece in params.pieces if piece.key not in revisions]
     written = await concurrently(writer.write, rest)
     revisions |= zip((piece.key for piece in rest), written, strict=True)
+    if program.is_wanted and reload is not None:
+        whole = [piece.key for piece in params.pieces if piece.saved]
+        await concurrently(lambda key: reload(f"{name}/{key}", revisions[key]), whole)
     return PiecesResult(revisions=revisions)
 
 
@@ -178,9 +193,12 @@ class _Writer:
                 return await self.stage(piece)
             if existing is not None:
                 await self._check_space(agent, size)
+        # A busy agent would always save between the read and the commit.
+        is_forced = is_first and piece.saved and self._params.replace
+        is_unchanged = () if is_forced else (has_revision(STATES + agent, expected),)
         return await self._commit(
             BulkTransaction(
-                conditions=(*self._guards, has_revision(STATES + agent, expected)),
+                conditions=(*self._guards, *is_unchanged),
                 state=Put(STATES + agent, _imported(piece.saved or BLANK, found.revision)),
                 prefix=entries_of(agent),
                 ranges=ALL_ENTRIES if is_first else (),

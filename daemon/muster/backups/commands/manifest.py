@@ -41,6 +41,8 @@ STORE: Final = "store"
 SHARED: Final = "shared"
 VOLUMES: Final = "volumes"
 BLOBS: Final = "blobs"
+AGENTS: Final = "agents"
+"""Stands among the missing parts if damaged pages have cost agents."""
 PARTIAL: Final = ".partial"
 INCOMPLETE: Final = "-incomplete"
 

@@ -14,13 +14,12 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from msgspec.structs import replace
 
-from muster.agents.stored import staging
 from muster.backups.commands import databases
 from muster.backups.commands import manifest as m
 from muster.backups.commands.blobs import upload_of
 from muster.backups.commands.open_rollouts import open_rollouts
 from muster.backups.commands.restore_programs import check_options
-from muster.backups.commands.saving import read_store
+from muster.backups.commands.saving import verified_store
 from muster.base.config.secret_file import read_secret_file
 from muster.client.errors import NotFound, RequestError
 from muster.control.cli import render
@@ -31,12 +30,14 @@ from muster.scheduler.commands.uploads import uploaded
 from muster.scheduler.commands.volume_status import larger_images
 from muster.scheduler.commands.waiting import NotDone, until_hosts_started
 from muster.store.commands.contents import Contents, listed, programs_of
-from muster.store.disk.backups import read_backup
+from muster.store.disaster_recovery import state_of
+from muster.store.disk.backup_index import BackupIndex
+from muster_protocol.agents.stored_agents import stored_agents
+from muster_protocol.base import features
 from muster_protocol.base.crypto.keyring import Keyring
 from muster_protocol.errors import LocalError, StorageCorrupt, UsageError
 from muster_protocol.limits import TRANSACTION_BYTES_MAX, TRANSACTION_MAX
 from muster_protocol.programs import fronts, pools
-from muster_protocol.programs.agent_names import program_of_key
 from muster_protocol.programs.declare import renamed
 from muster_protocol.programs.dependencies import stored_files
 from muster_protocol.programs.postgres.declaration import (
@@ -45,18 +46,14 @@ from muster_protocol.programs.postgres.declaration import (
 )
 from muster_protocol.programs.records import (
     CODE,
-    ENTRIES,
-    STATES,
     Program,
     record_bytes,
     secret_key,
 )
 from muster_protocol.programs.removal import removal_warning
-from muster_protocol.programs.stored_tasks import STORED_TASKS
 from muster_protocol.scheduler.secret_files import contents
-from muster_protocol.store.commands import Done, Get, KeyValue
+from muster_protocol.store.commands import BULK_CHANGES_MAX, Done, Get
 from muster_protocol.store.deletions import TASKS
-from muster_protocol.store.slices import entries_of_backup
 from muster_protocol.volumes.import_hosts import choose_host
 
 if TYPE_CHECKING:
@@ -125,7 +122,8 @@ class _Restore:
         self._backup = backup
         self.manifest = m.read_manifest(backup)
         self.backup_id = self.manifest.store.sha256
-        self._state = read_store(backup, self.manifest)
+        self._index = BackupIndex(verified_store(backup, self.manifest))
+        self._state = state_of(self._index.records())
         self._members = [member.name for member in context.requests.members().members]
 
     def programs(self) -> dict[str, Program]:
@@ -227,9 +225,8 @@ class _Restore:
     def send_states(self, name: str) -> None:
         """Store the states and the entries of a program's agents."""
         send = partial(self._context.client.admin.restore_states, name, backup=self.backup_id)
-        requests = itertools.chain(
-            (partial(send, states=batch, entries={}) for batch in self._batches(STATES, name)),
-            (partial(send, states={}, entries=batch) for batch in self._batches(ENTRIES, name)),
+        requests = (
+            partial(send, states=states, entries=entries) for states, entries in self._batches(name)
         )
         with ThreadPoolExecutor(BATCHES_IN_FLIGHT) as pool:
             sent = collections.deque(
@@ -240,36 +237,25 @@ class _Restore:
                 if request := next(requests, None):
                     sent.append(pool.submit(request))
 
-    def _batches(self, prefix: str, name: str) -> Iterator[dict[str, bytes]]:
-        """A program's records below a prefix, in groups that fit one transaction."""
-        batch: dict[str, bytes] = {}
-        size_bytes = 0
-        for item in self._stored(name):
-            key = item.key.removeprefix(prefix)
-            if not item.key.startswith(prefix) or program_of_key(key) != name:
-                continue
-            item_bytes = len(key.encode()) + len(item.value)
-            is_full = len(batch) == TRANSACTION_MAX - 1 or size_bytes + item_bytes > BATCH_BYTES_MAX
-            if batch and is_full:
-                yield batch
-                batch = {}
-                size_bytes = 0
-            batch[key] = item.value
-            size_bytes += item_bytes
-        if batch:
-            yield batch
-
-    def _stored(self, name: str) -> Iterator[KeyValue]:
-        """All keys of the backup. If an import was replacing an agent of this program, that agent
-        has its new data."""
-
-        def read() -> Iterator[KeyValue]:
-            return entries_of_backup(read_backup(self._backup / m.STORE).slices)
-
-        entry = self._state.entry(TASKS + name)
-        if entry is not None and (task := STORED_TASKS.decode(entry.value)).kind == "import":
-            return staging.after_move(read, entry, task.agent)
-        return read()
+    def _batches(self, name: str) -> Iterator[tuple[dict[str, bytes], dict[str, bytes]]]:
+        """A program's states and entries, in groups that fit one commit."""
+        server = self._context.client.server
+        is_bulk = server is not None and features.BULK_RESTORES.in_control(server.minor)
+        count_max = BULK_CHANGES_MAX if is_bulk else TRANSACTION_MAX - 1
+        states = _Batch(count_max)
+        entries = _Batch(count_max)
+        task = self._state.entry(TASKS + name)
+        found = (stored_agents(self._index.scan, each, task) for each in (name, f"{name}/"))
+        for agent in itertools.chain.from_iterable(found):
+            if full := states.add(agent.name, agent.saved):
+                yield full, {}
+            for key, value in agent.entries.items():
+                if full := entries.add(f"{agent.name}\0{key}", value):
+                    yield {}, full
+        if states.items:
+            yield states.items, {}
+        if entries.items:
+            yield {}, entries.items
 
     def send_volume(self, name: str, program: Program) -> str:
         """Unpack the volume, on its former host if possible. Returns the host; "" without one."""
@@ -289,6 +275,27 @@ class _Restore:
         for line in larger_images(context.client.programs.volumes(name).programs[0]):
             context.terminal.note(f"{name}: {line}")
         return host.node
+
+
+class _Batch:
+    """Collects keys and values for one commit."""
+
+    def __init__(self, count_max: int) -> None:
+        self._count_max = count_max
+        self._size_bytes = 0
+        self.items: dict[str, bytes] = {}
+
+    def add(self, key: str, value: bytes) -> dict[str, bytes] | None:
+        """Returns the earlier items if this one has to begin the next batch."""
+        size_bytes = len(key.encode()) + len(value)
+        full = None
+        if len(self.items) == self._count_max or self._size_bytes + size_bytes > BATCH_BYTES_MAX:
+            full = self.items
+            self.items = {}
+            self._size_bytes = 0
+        self.items[key] = value
+        self._size_bytes += size_bytes
+        return full
 
 
 def _repeats(saved: Contents, programs: dict[str, Program]) -> list[str]:

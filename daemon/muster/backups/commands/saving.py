@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -27,7 +28,8 @@ from muster.shared.disk import decode_replica
 from muster.store.commands.contents import counted, listed, outline_of, programs_of
 from muster.store.commands.store import save_store
 from muster.store.disaster_recovery import state_of
-from muster.store.disk.backups import read_backup
+from muster.store.disk.backup_index import BackupIndex
+from muster.store.disk.backups import Backup, read_backup
 from muster.volumes.archives.symlinks import symlinks_in
 from muster.volumes.archives.unpack import unpack
 from muster.volumes.links import outside_archive
@@ -37,8 +39,6 @@ from muster_protocol.programs.records import SECRETS, Program
 from muster_protocol.programs.rules.paths import container_mounts
 from muster_protocol.scheduler.secret_files import sealed_with
 from muster_protocol.scheduler.stored import StoredReader, items
-from muster_protocol.store.commands import KeyValue
-from muster_protocol.store.pages import PAGED
 from muster_protocol.units import short_size
 
 if TYPE_CHECKING:
@@ -93,13 +93,17 @@ def _save(context: Context, stage: Path, timeout_s: float | None) -> m.Manifest:
     """Write all parts. Errors: MusterError if the store cannot be saved; OSError."""
 
     hosts = [member.name for member in context.requests.members().members if member.state != "left"]
-    store = repeated(
-        context, lambda: save_store(context.requests.backup_store(), stage / m.STORE, replace=False)
+    store = save_store(
+        context,
+        lambda requests, salvage: requests.backup_store(salvage=salvage),
+        stage / m.STORE,
+        replace=False,
     )
-    header = store.header
-    state, contents = outline_of(store)
+    header = store.backup.header
+    state = store.records
+    contents = store.contents
     programs = programs_of(state)
-    missing = dict[str, str]()
+    missing = {m.AGENTS: store.lacks} if store.lacks else {}
     shared = None
     shared_keys = 0
     volumes = {}
@@ -239,7 +243,8 @@ def check(backup: Path) -> m.Manifest:
     """Read all files as a restore would. Errors: StorageCorrupt, OSError."""
 
     manifest = m.read_manifest(backup)
-    secret = _needed_secret(read_store(backup, manifest), manifest.contents.sealed)
+    state, _ = outline_of(verified_store(backup, manifest))
+    secret = _needed_secret(state, manifest.contents.sealed)
     if manifest.shared is not None:
         decode_replica(b"".join(m.verified(backup / m.SHARED, manifest.shared)))
     for name, part in manifest.volumes.items():
@@ -261,14 +266,16 @@ def check(backup: Path) -> m.Manifest:
 
 def read_store(backup: Path, manifest: m.Manifest) -> Registry:
     """The cluster's own records in a backup. Errors: StorageCorrupt, ReleaseTooOld, OSError."""
-
-    for _ in m.verified(backup / m.STORE, manifest.store):
-        pass
-    return state_of(read_backup(backup / m.STORE), keeps=_is_record)
+    return state_of(BackupIndex(verified_store(backup, manifest)).records())
 
 
-def _is_record(entry: KeyValue) -> bool:
-    return entry.key.startswith("\0") and not entry.key.startswith(PAGED)
+def verified_store(backup: Path, manifest: m.Manifest) -> Backup:
+    """The store in a backup. Errors: StorageCorrupt, OSError."""
+    with ThreadPoolExecutor(1) as pool:  # hashing leaves the interpreter to the other thread
+        store = pool.submit(read_backup, backup / m.STORE)
+        for _ in m.verified(backup / m.STORE, manifest.store):
+            pass
+        return store.result()
 
 
 # --- output ---------------------------------------------------------------------------------------

@@ -24,7 +24,7 @@ from muster_protocol.base.wire.framing import Decoder, encode
 from muster_protocol.base.wire.hello import Purpose
 from muster_protocol.control import backups as b
 from muster_protocol.control.bases import DoneResult, NoParams
-from muster_protocol.control.store import BackupItem, BackupParams
+from muster_protocol.control.store import BackupItem, BackupParams, SalvageParams
 from muster_protocol.errors import MusterError, Refused
 from muster_protocol.programs.records import DECODERS, PROGRAMS, Program, record_bytes
 from muster_protocol.scheduler.stored import no_program
@@ -43,22 +43,30 @@ class BackupHandlerContext(StoreAccess, SharedHandlerContext, WorkerStreamContex
 class BackupHandlers(Handlers[BackupHandlerContext]):
     """Answers requests about backups, on one node."""
 
-    async def backup_store(self, _params: NoParams, caller: Caller) -> AsyncGenerator[BackupItem]:
+    async def backup_store(
+        self, params: SalvageParams, caller: Caller
+    ) -> AsyncGenerator[BackupItem]:
         has_store = consistency_of(self._node).voter is not None
-        items = self._local_store(caller) if has_store else self._leader_store()
+        items = (
+            self._local_store(caller, params.salvage)
+            if has_store
+            else self._leader_store(params.salvage)
+        )
         async with contextlib.aclosing(items):
             async for item in items:
                 yield item
 
-    def _local_store(self, caller: Caller) -> AsyncGenerator[BackupItem]:
-        return StoreHandlers(self._node, self._audit).store_backup(BackupParams(), caller)
+    def _local_store(self, caller: Caller, salvage: bool) -> AsyncGenerator[BackupItem]:
+        return StoreHandlers(self._node, self._audit).store_backup(
+            BackupParams(salvage=salvage), caller
+        )
 
-    async def _leader_store(self) -> AsyncGenerator[BackupItem]:
+    async def _leader_store(self, salvage: bool) -> AsyncGenerator[BackupItem]:
         await StoredRecords(self._node).revision_of_quorum()  # this node then knows the leader
         leader = consistency_of(self._node).leader()
         if leader is None:
             raise Refused("timed-out", "the cluster has no leader at the moment: try again")
-        async with transfer(self._node, leader, a.StoreWanted()) as voter:
+        async with transfer(self._node, leader, a.StoreWanted(salvage)) as voter:
             while isinstance(message := await voter.receive(), a.Piece):
                 yield _ITEMS.decode(message.data)
 
@@ -108,10 +116,10 @@ class BackupHandlers(Handlers[BackupHandlerContext]):
     async def _serve(self, member: PeerConnection) -> None:
         """Errors: RemoteError, trio.BrokenResourceError."""
         request = await member.receive()
-        if isinstance(a.WANTED.decode(request), a.ArchiveWanted):
+        if isinstance(wanted := a.WANTED.decode(request), a.ArchiveWanted):
             await ARCHIVES.relay(self._node, member, request)
             return
-        items = self._local_store(Caller(0, os.getuid(), os.getgid()))
+        items = self._local_store(Caller(0, os.getuid(), os.getgid()), wanted.salvage)
         try:
             async with contextlib.aclosing(items):
                 async for item in items:

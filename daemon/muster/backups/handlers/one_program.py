@@ -7,6 +7,10 @@ back tokens, leases or the records of other programs.
 
 from __future__ import annotations
 
+import itertools
+from collections.abc import Callable
+from functools import partial
+
 from msgspec.structs import replace
 
 from muster.control.requests import Caller, Handlers
@@ -21,7 +25,6 @@ from muster_protocol.base.wire.framing import encode
 from muster_protocol.control import backups as b
 from muster_protocol.control.bases import DoneResult
 from muster_protocol.errors import LocalError, Refused, RemoteError, UsageError
-from muster_protocol.programs.agent_names import program_of_key
 from muster_protocol.programs.records import (
     DECODERS,
     ENTRIES,
@@ -32,7 +35,15 @@ from muster_protocol.programs.records import (
 )
 from muster_protocol.programs.removal import removal_warning
 from muster_protocol.scheduler.secret_files import sealed_with, unseal
-from muster_protocol.store.commands import Condition, Delete, Put, Transacted, Transaction
+from muster_protocol.store.commands import (
+    BulkTransaction,
+    Condition,
+    Delete,
+    Operation,
+    Put,
+    Transacted,
+    Transaction,
+)
 
 
 class RestoreHandlers(Handlers[ProgramHandlerContext]):
@@ -74,37 +85,50 @@ class RestoreHandlers(Handlers[ProgramHandlerContext]):
             raise Refused("conflict", f"{reason}: name it with --secret-file") from error
 
     async def restore_states(self, params: b.RestoreStatesParams, _caller: Caller) -> DoneResult:
+        name = params.name
+        own = (f"{name}/", f"{name}\0")
         for key in (*params.states, *params.entries):
-            if program_of_key(key) != params.name:
-                raise UsageError(f"{key!r} belongs to no agent of {params.name}")
-        puts = [Put(STATES + key, _without_revisions(key, v)) for key, v in params.states.items()]
-        puts += [Put(ENTRIES + key, value) for key, value in params.entries.items()]
-        await self._commit([params.name], params.backup, tuple(puts))
+            if not (key.startswith(own) or key == name):
+                raise UsageError(f"{key!r} belongs to no agent of {name}")
+        states = {key: _without_revisions(key, value) for key, value in params.states.items()}
+        for prefix, values in ((STATES, states), (ENTRIES, params.entries)):
+            if values:
+                await self._commit([name], params.backup, partial(_stored, prefix, values))
         return DoneResult(message=f"the states of {params.name} are stored")
 
     async def restore_finish(self, params: b.RestoreFinishParams, caller: Caller) -> DoneResult:
         self._audit.command(caller, "restore finish", {"program": ", ".join(params.names)})
         deletes = tuple(Delete(RESTORING + name) for name in params.names)
-        await self._commit(params.names, params.backup, deletes)
+        await self._commit(params.names, params.backup, lambda ifs: Transaction(ifs, deletes))
         return DoneResult(message="the restore is complete")
 
     async def _commit(
-        self, names: list[str], backup: str, changes: tuple[Put | Delete, ...]
+        self, names: list[str], backup: str, change: Callable[[tuple[Condition, ...]], Operation]
     ) -> None:
-        """Errors: Refused unless these programs are being restored from this backup."""
+        """Commit the change with the conditions that it gets. Errors: Refused unless these programs
+        are being restored from this backup."""
         records = StoredRecords(self._node)
         while True:  # again if somebody else was faster
-            conditions = [await _while_unfinished(records, name, backup) for name in names]
-            result = await records.execute(Transaction(tuple(conditions), changes))
+            pairs = [await _while_unfinished(records, name, backup) for name in names]
+            result = await records.execute(change(tuple(itertools.chain(*pairs))))
             if not isinstance(result, Transacted):
                 raise as_error(result, RESTORING)
             if result.succeeded:
                 return
 
 
-async def _while_unfinished(records: StoredRecords, name: str, backup: str) -> Condition:
-    """A condition that fails once the program is started or removed. Errors: Refused unless it is
-    being restored from this backup."""
+def _stored(prefix: str, values: dict[str, bytes], conditions: tuple[Condition, ...]) -> Operation:
+    """A bulk transaction has to write one key apart from its prefix, so it rewrites the marker."""
+    _, has_marker = conditions
+    assert isinstance(has_marker.operand, bytes)
+    return BulkTransaction(conditions, Put(has_marker.key, has_marker.operand), prefix, (), values)
+
+
+async def _while_unfinished(
+    records: StoredRecords, name: str, backup: str
+) -> tuple[Condition, Condition]:
+    """The conditions that the program is unchanged, and has its marker. Errors: Refused unless it
+    is being restored from this backup."""
     entry = await records.read(PROGRAMS + name)
     if entry is None:
         raise Refused("not-found", f"no restore of {name} is under way")
@@ -113,7 +137,8 @@ async def _while_unfinished(records: StoredRecords, name: str, backup: str) -> C
     if stored is None or stored.value != marker(program, backup):
         fix = f"to replace it with the backup, run muster rm {name} first{removal_warning(program)}"
         raise Refused("conflict", f"there is a program {name!r} already: {fix}")
-    return Condition(PROGRAMS + name, "revision", "=", entry.revision)
+    is_unchanged = Condition(entry.key, "revision", "=", entry.revision)
+    return is_unchanged, Condition(stored.key, "value", "=", stored.value)
 
 
 def _without_revisions(agent: str, value: bytes) -> bytes:

@@ -228,9 +228,9 @@ class AsyncRequests:
         the silence."""
         return await self._client.call("alerts.silence", what=what, for_s=for_s, reason=reason)
 
-    def dump_store(self) -> AsyncIterator[BackupItem]:
+    def dump_store(self, *, salvage: bool = False) -> AsyncIterator[BackupItem]:
         """Iterate over the parts of a backup of the store. A node without a vote asks a voter."""
-        return self._client._items("backup.store")
+        return self._client._items("backup.store", salvage=salvage)
 
     def dump_shared(self) -> AsyncIterator[StreamItem]:
         """Iterate over the parts of a file with this host's replica of the shared data."""
@@ -429,8 +429,8 @@ class AsyncRequests:
         between 256 MiB and 8 GiB."""
         return await self._client.call("store.limit", limit_bytes=limit_bytes)
 
-    def backup(self, *, stale: bool = False) -> AsyncIterator[BackupItem]:
+    def backup(self, *, salvage: bool = False, stale: bool = False) -> AsyncIterator[BackupItem]:
         """Iterate over a backup of the store: a header, slices, and their number. `muster store
         backup` turns these into the file that `muster store restore` reads. `stale` reads this
         host's replica, without a quorum."""
-        return self._client._items("store.backup", stale=stale)
+        return self._client._items("store.backup", salvage=salvage, stale=stale)

@@ -55,11 +55,12 @@ class AsyncStates:
     async def import_lines(
         self, name: str, lines: Iterable[str | bytes], *, replace: bool = False
     ) -> ImportResult:
-        """Restore the agents in the `lines` of an export, such as an open file, into a stopped
-        class. An agent that exists is `skipped`, unless you pass `replace=True`.
+        """Restore the agents in the `lines` of an export, such as an open file, into a class.
+        An agent that exists is `skipped`, unless you pass `replace=True`. With that, the class may
+        run meanwhile.
 
-        Errors: Conflict if the class is not stopped; UsageError for a bad line. Earlier lines may
-        have been imported by then, and it is safe to repeat the import.
+        Errors: Conflict if the class has to be stopped; UsageError for a bad line. Earlier lines
+        may have been imported by then, and it is safe to repeat the import.
         """
         from muster.client._import_batches import import_batches
 

@@ -61,7 +61,7 @@ GROUPS = {
     "Python agents and queues": {
         "new": ("agents.new", "create a Python agent and its test from a template"),
         "call": ("agents.agents", "call an action (a method) of a Python agent"),
-        "state": ("agents.agents", "inspect or reset the saved state of an agent"),
+        "state": ("backups.state", "inspect or reset the saved state of an agent"),
         "queue": ("agents.queue", "inspect a job queue, and retry failed jobs"),
     },
     "Coordinate": {

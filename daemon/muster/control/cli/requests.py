@@ -87,7 +87,7 @@ class Requests:
             "programs.trace", programs.CallLogsParams, programs.ProgramLogItem
         )
         self.store_backup = stream("store.backup", store.BackupParams, store.BackupItem)
-        self.backup_store = stream("backup.store", NoParams, store.BackupItem)
+        self.backup_store = stream("backup.store", store.SalvageParams, store.BackupItem)
         self.backup_shared = stream("backup.shared", NoParams, backups.StreamItem)
         self.volumes_export = stream("volumes.export", backups.ExportParams, backups.StreamItem)
         self.volumes_restore = stream(

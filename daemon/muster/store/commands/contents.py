@@ -86,14 +86,20 @@ def unfinished_rollouts(stored: StoredPrograms) -> dict[str, Rollout]:
     }
 
 
-def outline_of(backup: Backup) -> tuple[Registry, Contents]:
+def outline_of(backup: Backup, tally: Tally | None = None) -> tuple[Registry, Contents]:
     """The cluster's own records in a backup, and the count of all that it has. Users' keys and
-    agents' data are not kept in memory. Errors: StorageCorrupt, ReleaseTooOld, OSError."""
+    agents' data are not kept in memory. `tally`: has counted the backup while it was written.
+
+    Errors: StorageCorrupt, ReleaseTooOld, OSError.
+    """
     from muster.store.commands.tally import Tally
     from muster.store.disaster_recovery import state_of
 
-    tally = Tally()
-    records = state_of(backup, keeps=lambda item: not tally.count(item))
+    if tally is None:
+        tally = Tally()
+        for _ in tally.counting(backup.slices):
+            pass
+    records = state_of(msgspec.structs.replace(backup, slices=tally.rest))
     return records, _contents(records, tally)
 
 

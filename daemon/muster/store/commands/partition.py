@@ -218,7 +218,7 @@ def _resolve(args: argparse.Namespace, context: Context) -> int:
     others = [recovery.read_survey(path) for path in args.surveys]
     directory, name = recovery.state_directory_and_name(args, context)
     with recovery.initialized_state(directory) as files:
-        stored = recovery.stored_voter(files)
+        stored = recovery.stored_voter(files, context)
         mine = stored.survey(name)
         ranking = recovery.ranked(mine, others)
         peers = {peer.node: peer for peer in stored_peers(files)}

@@ -193,7 +193,7 @@ def _inspect(args: argparse.Namespace, others: list[Survey], context: Context) -
     directory, name = state_directory_and_name(args, context)
     with initialized_state(directory) as files:
         witness = _witness(files, name)
-        survey = stored_voter(files).survey(name) if witness is None else witness
+        survey = stored_voter(files, context).survey(name) if witness is None else witness
     context.show(survey, views.survey)
     return Exit.OK
 
@@ -235,7 +235,7 @@ def _recover(args: argparse.Namespace, others: list[Survey], context: Context) -
     with initialized_state(directory) as files:
         if _witness(files, name) is not None:
             raise NoSeat("this node is a witness, which has no data: recover another survivor")
-        stored = stored_voter(files)
+        stored = stored_voter(files, context)
         mine = stored.survey(name)
         ranking = ranked(mine, others)
         if not args.yes:
@@ -419,7 +419,7 @@ def _load_program() -> None:
     owner. That user may be unable to read a program that root has installed for itself (with pipx,
     or as a checkout below /root)."""
     own = ("muster.store.disaster_recovery", "muster.base.sqlite_pages")
-    for module in (*own, "rich.console", "rich.table"):
+    for module in (*own, "muster_protocol.agents.stored_agents", "rich.console", "rich.table"):
         importlib.import_module(module)
 
 
@@ -452,13 +452,18 @@ def _witness(files: DiskFiles, name: str) -> Survey | None:
     return witness_survey(files, name)
 
 
-def stored_voter(files: DiskFiles) -> StoredVoter:
-    """The voter's state on disk. Errors: NoSeat if this node is not a voter; StorageError."""
+def stored_voter(files: DiskFiles, context: Context | None = None) -> StoredVoter:
+    """The voter's state on disk. With a `context`, it goes on without damaged pages, and names
+    their agents there. Errors: NoSeat if this node is not a voter; StorageError."""
     from muster.store.disaster_recovery import read_voter
+    from muster_protocol.agents.stored_agents import described
 
-    stored = read_voter(files)
+    stored = read_voter(files, salvages=context is not None)
     if stored is None:
         raise NoSeat(f"this node is not a voter: there is no log in {files.directory}")
+    if context is not None and stored.loss:
+        effect = "a recovery from this node loses them, but another survivor may have them"
+        context.terminal.note(f"warning: {described(stored.loss)}: {effect}")
     return stored
 
 

@@ -10,7 +10,7 @@ import datetime
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 import msgspec
 
@@ -26,8 +26,10 @@ if TYPE_CHECKING:
     import argparse
 
     from muster.base.files import Files
+    from muster.control.cli.requests import Requests
     from muster.store.disk.backups import Backup
     from muster_protocol.control.store import BackupHeader, BackupItem, LimitResult
+    from muster_protocol.store.registry import Registry
 
 EXAMPLES = """
 muster store backup /var/backups/muster.backup     # while the daemon runs
@@ -94,6 +96,9 @@ class RestoreResult(msgspec.Struct, frozen=True, kw_only=True):
     contents: Contents
 
 
+SALVAGE_TIMEOUT_S: Final = 600.0
+"""The daemon reads all its pages before it sends the first item."""
+
 ENDED: Final = "the daemon stopped before the backup was complete; no file was written"
 LACKS: Final = "not in it: shared data and volumes (muster backup saves them, too), and the secret"
 STALE: Final = (
@@ -129,7 +134,9 @@ def arguments(parser: Parser) -> None:
 
 
 def run(args: argparse.Namespace, context: Context) -> int:
-    verbs = {"backup": _backup, "check": _check, "restore": _restore, "limit": _limit}
+    if args.verb == "backup":
+        return _backup(args, context)
+    verbs = {"check": _check, "restore": _restore, "limit": _limit}
     verbs[args.verb](args, context)
     return Exit.OK
 
@@ -141,9 +148,7 @@ def _limit(args: argparse.Namespace, context: Context) -> None:
 # --- taking one -----------------------------------------------------------------------------------
 
 
-def _backup(args: argparse.Namespace, context: Context) -> None:
-    from muster.control.cli.failover import repeated
-
+def _backup(args: argparse.Namespace, context: Context) -> int:
     path = Path(args.file)
     if args.file == "-":
         raise UsageError("name the file for the backup")
@@ -156,20 +161,60 @@ def _backup(args: argparse.Namespace, context: Context) -> None:
     if path.exists() and not args.force:
         raise LocalError(f"{path} exists: use --force to replace it")
 
-    def attempt() -> Backup:
-        return save_store(context.requests.store_backup(stale=args.stale), path, replace=args.force)
+    def request(requests: Requests, *, salvage: bool) -> Iterator[BackupItem]:
+        return requests.store_backup(stale=args.stale, salvage=salvage)
 
-    backup = repeated(context, attempt)
-    result = _described(path, backup)
+    saved = save_store(context, request, path, replace=args.force)
+    result = _described(path, saved.backup, saved.contents)
     context.show(result, _written_view)
     if args.stale:
         context.terminal.note(STALE)
+    if saved.lacks:
+        context.terminal.error(f"the backup lacks agents: {saved.lacks}")
+    return Exit.FAILED if saved.lacks else Exit.OK
 
 
-def save_store(items: Iterator[BackupItem], path: Path, *, replace: bool) -> Backup:
-    """Write the reply of a daemon to a file, and read it back. Errors: MusterError, OSError."""
+class SavedStore(NamedTuple):
+    """A new backup. `records`: the cluster's own records in it. `lacks`: names the agents that
+    damaged pages have cost."""
+
+    backup: Backup
+    records: Registry
+    contents: Contents
+    lacks: str
+
+
+class BackupRequest(Protocol):
+    """Asks a daemon for the store."""
+
+    def __call__(self, requests: Requests, /, *, salvage: bool) -> Iterator[BackupItem]: ...
+
+
+def save_store(
+    context: Context, request: BackupRequest, path: Path, *, replace: bool
+) -> SavedStore:
+    """Write the store to a file. Errors: MusterError, OSError."""
+    from muster.client.errors import Failed
+    from muster.control.cli.failover import repeated
+    from muster_protocol.base.features import SALVAGE
+
+    def attempt(requests: Requests, *, salvage: bool) -> SavedStore:
+        return repeated(context, lambda: _write(request(requests, salvage=salvage), path, replace))
+
+    try:
+        return attempt(context.requests, salvage=False)
+    except Failed:  # such as at a damaged page, which another voter may have repaired by now
+        context.client.admin.whoami()
+        if not ((server := context.client.server) and SALVAGE.in_control(server.minor)):
+            raise
+    context.terminal.note("the store could not be read: verifying its pages, and trying again")
+    return attempt(context.requests.with_timeout(SALVAGE_TIMEOUT_S), salvage=True)
+
+
+def _write(items: Iterator[BackupItem], path: Path, replace: bool) -> SavedStore:
     from muster.control.cli.failover import Interrupted
-    from muster.store.disk.backups import BACKUP_FORMAT, BackupFileHeader, read_backup, write_backup
+    from muster.store.commands.tally import Tally
+    from muster.store.disk.backups import BACKUP_FORMAT, BackupFileHeader, write_backup
 
     first = next(items, None)
     if first is None:
@@ -177,26 +222,26 @@ def save_store(items: Iterator[BackupItem], path: Path, *, replace: bool) -> Bac
     sent: BackupHeader | None = first.header
     assert sent is not None, "the header comes first"
     header = BackupFileHeader(format=BACKUP_FORMAT, **msgspec.structs.asdict(sent))
-    write_backup(path, header, _slices(items), replace=replace)
-    return read_backup(path)
+    lacks = ""
+
+    def slices() -> Iterator[bytes]:
+        nonlocal lacks
+        for count, item in enumerate(items):
+            if item.slices is not None:
+                if item.slices != count:
+                    raise LocalError(f"only {count} of {item.slices} parts of the backup arrived")
+                lacks = item.lacks
+                return
+            yield item.slice
+        raise Interrupted(ENDED)
+
+    tally = Tally()
+    backup = write_backup(path, header, tally.counting(slices()), replace=replace)
+    return SavedStore(backup, *outline_of(backup, tally), lacks)
 
 
-def _slices(items: Iterator[BackupItem]) -> Iterator[bytes]:
-    """The parts of a backup. Errors: LocalError if the daemon ends before all have arrived."""
-    from muster.control.cli.failover import Interrupted
-
-    for count, item in enumerate(items):
-        if item.slices is not None:
-            if item.slices != count:
-                raise LocalError(f"only {count} of {item.slices} parts of the backup arrived")
-            return
-        yield item.slice
-    raise Interrupted(ENDED)
-
-
-def _described(path: Path, backup: Backup) -> BackupResult:
+def _described(path: Path, backup: Backup, contents: Contents) -> BackupResult:
     fields = msgspec.structs.asdict(backup.header)
-    _, contents = outline_of(backup)
     del fields["format"], fields["voters"]
     return BackupResult(
         file=str(path),
@@ -241,7 +286,8 @@ def _check(args: argparse.Namespace, context: Context) -> None:
 def _check_backup(path: Path, context: Context) -> None:
     from muster.store.disk.backups import read_backup
 
-    context.show(_described(path, read_backup(path)), _backup_view)
+    backup = read_backup(path)
+    context.show(_described(path, backup, outline_of(backup)[1]), _backup_view)
 
 
 def _restore(args: argparse.Namespace, context: Context) -> None:

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import collections
+from collections.abc import Iterable, Iterator
 
 from muster_protocol.agents.queue import is_unfinished
 from muster_protocol.agents.staged import BLANK, head_of
 from muster_protocol.agents.state import SAVED_STATES
-from muster_protocol.errors import RemoteError
+from muster_protocol.base.wire.framing import encode
+from muster_protocol.errors import RemoteError, StorageCorrupt
 from muster_protocol.programs.agent_names import program_of_key
 from muster_protocol.programs.records import ENTRIES, STAGED, STATES
 from muster_protocol.store.commands import KeyValue
 from muster_protocol.store.pages import PAGED
+from muster_protocol.store.slices import SLICES, EntriesSlice
 
 
 class Tally:
@@ -24,6 +27,28 @@ class Tally:
         self.planned = collections.Counter[str]()
         self._staged_states: dict[str, bytes] = {}
         """The states that imports have staged, by their future keys. They are sorted first."""
+        self.rest: list[bytes] = []
+        """The slices that `counting` has seen, without the entries that it has counted."""
+
+    def counting(self, slices: Iterable[bytes]) -> Iterator[bytes]:
+        """Pass slices on, and count their entries. Errors: StorageCorrupt."""
+        for data in slices:
+            try:
+                part = SLICES.decode(data)
+            except RemoteError as error:
+                raise StorageCorrupt(f"the backup holds no valid data: {error}") from error
+            if not isinstance(part, EntriesSlice):
+                self.rest.append(data)
+            elif records := self._count_all(part.entries):
+                self.rest.append(encode(EntriesSlice(records)))
+            yield data
+
+    def _count_all(self, items: list[KeyValue]) -> list[KeyValue]:
+        """Count sorted entries, and return the records among them."""
+        ends = (each.key for each in items[:1] + items[-1:])
+        if all(key.startswith(ENTRIES) and not key.startswith(STAGED) for key in ends):
+            items = [each for each in items if is_unfinished(each.value)]
+        return [each for each in items if not self.count(each)]
 
     def count(self, item: KeyValue) -> bool:
         """Count an entry. False if it is a record of the cluster instead."""

@@ -14,14 +14,14 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import os
-from collections.abc import Iterable, Iterator
+from collections.abc import Generator, Iterable, Iterator
 from pathlib import Path
 from typing import Annotated, BinaryIO, Final
 
 import msgspec
 
 from muster.base.atomic_files import replacing
-from muster.base.records import encode_record, stream_records
+from muster.base.records import RECORD_OVERHEAD, encode_record, stream_records
 from muster_protocol.base.wire.framing import Decoder, encode
 from muster_protocol.errors import LocalError, RemoteError, StorageCorrupt
 from muster_protocol.limits import STORE_LIMIT_BYTES_MAX
@@ -69,6 +69,9 @@ class Backup(msgspec.Struct, frozen=True):
     """Each iteration reads the file again. Errors: StorageCorrupt if it has changed; OSError."""
     sha256: str
     size_bytes: int
+    path: Path = Path()
+    offsets: list[int] = []
+    """Where each slice begins in the file."""
 
 
 _HEADERS: Decoder[BackupFileHeader] = Decoder(BackupFileHeader)
@@ -77,8 +80,8 @@ _ENDS: Decoder[BackupFileEnd] = Decoder(BackupFileEnd)
 
 def write_backup(
     path: Path, header: BackupFileHeader, slices: Iterable[bytes], *, replace: bool
-) -> str:
-    """Write a backup with mode 0600, and return its digest. Blocks.
+) -> Backup:
+    """Write a backup with mode 0600. Blocks.
 
     Errors: LocalError if the file exists and `replace` is False; OSError. A failure leaves no file
     behind.
@@ -89,19 +92,16 @@ def write_backup(
     if path.exists() and not replace:
         raise LocalError(f"{path} exists: use --force to replace it")
     with replacing(path) as file:
-        return _write_records(file, header, slices)
-
-
-def _write_records(file: BinaryIO, header: BackupFileHeader, slices: Iterable[bytes]) -> str:
-    digest = hashlib.sha256()
-    file.write(encode_record(HEADER, encode(header)))
-    count = 0
-    for part in slices:
-        digest.update(part)
-        file.write(encode_record(SLICE, part))
-        count += 1
-    file.write(encode_record(END, encode(BackupFileEnd(count, digest.digest()))))
-    return digest.hexdigest()
+        digest = hashlib.sha256()
+        offsets = []
+        file.write(encode_record(HEADER, encode(header)))
+        for part in slices:
+            digest.update(part)
+            offsets.append(file.tell())
+            file.write(encode_record(SLICE, part))
+        file.write(encode_record(END, encode(BackupFileEnd(len(offsets), digest.digest()))))
+        written = _Slices(path, digest.digest())
+        return Backup(header, written, digest.hexdigest(), file.tell(), path, offsets)
 
 
 def read_backup(path: Path) -> Backup:
@@ -119,12 +119,14 @@ def read_backup(path: Path) -> Backup:
     if kind != HEADER:
         raise _invalid(path, 0)
     digest = hashlib.sha256()
-    count = 0
+    offsets = []
+    offset = len(first) + RECORD_OVERHEAD
     payload = first
     for kind, payload in records:
         if kind == SLICE:
             digest.update(payload)
-            count += 1
+            offsets.append(offset)
+        offset += len(payload) + RECORD_OVERHEAD
     if kind != END:
         raise StorageCorrupt(f"{path}: incomplete: use another backup")
     try:
@@ -137,9 +139,18 @@ def read_backup(path: Path) -> Backup:
             f"this backup has format {header.format}, but this release reads only {BACKUP_FORMAT}"
         )
         raise StorageCorrupt(f"{path}: {message}")
-    if count != end.slices or digest.digest() != end.sha256:
+    if len(offsets) != end.slices or digest.digest() != end.sha256:
         raise StorageCorrupt(f"{path}: damaged, the checksum does not match: use another backup")
-    return Backup(header, _Slices(path, end.sha256), digest.hexdigest(), size_bytes)
+    return Backup(header, _Slices(path, end.sha256), digest.hexdigest(), size_bytes, path, offsets)
+
+
+def slice_at(backup: Backup, offset: int) -> bytes:
+    """The slice at one of the backup's `offsets`. Blocks. Errors: StorageCorrupt, OSError."""
+    with contextlib.closing(_records(backup.path, start=offset)) as records:
+        kind, payload = next(records, (0, b""))
+    if kind != SLICE:
+        raise StorageCorrupt(f"{backup.path}: has changed while it was read")
+    return payload
 
 
 class _Slices(msgspec.Struct, frozen=True):
@@ -169,11 +180,13 @@ def opened_backup(path: Path) -> Iterator[Backup]:
         yield msgspec.structs.replace(backup, slices=slices)
 
 
-def _records(path: Path, opened: BinaryIO | None = None) -> Iterator[tuple[int, bytes]]:
+def _records(
+    path: Path, opened: BinaryIO | None = None, start: int = 0
+) -> Generator[tuple[int, bytes]]:
     with contextlib.nullcontext(opened) if opened else path.open("rb") as file:
         yield from stream_records(
-            lambda offset, size: os.pread(file.fileno(), size, offset),
-            lambda offset: _invalid(path, offset),
+            lambda offset, size: os.pread(file.fileno(), size, start + offset),
+            lambda offset: _invalid(path, start + offset),
         )
 
 

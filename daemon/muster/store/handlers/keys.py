@@ -10,7 +10,6 @@ from __future__ import annotations
 import functools
 from collections.abc import AsyncGenerator, Iterator, Sequence
 from contextlib import aclosing, contextmanager
-from typing import Final
 
 import msgspec
 import trio
@@ -18,6 +17,7 @@ from msgspec.structs import replace
 
 from muster.control.requests import Caller, Handlers, Live, PendingRequest, Push
 from muster.store.access import StoreAccess
+from muster.store.handlers.copies import store_copy
 from muster.store.handlers.stored_records import (
     REQUEST_TIMEOUT_S,
     StoredRecords,
@@ -26,6 +26,7 @@ from muster.store.handlers.stored_records import (
 )
 from muster.store.proposals import ChangeOutcome, PendingChange, Resume
 from muster.version import __version__
+from muster_protocol.agents.stored_agents import described
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.base.wire.raft import Configuration
 from muster_protocol.control import methods as m
@@ -36,9 +37,6 @@ from muster_protocol.programs.records import LAST
 from muster_protocol.store import commands
 from muster_protocol.store.history import Compacted, Page, WatchKeys
 from muster_protocol.store.slices import Captured
-
-CATCH_UP_POLL_INTERVAL_S: Final = 0.02
-"""How often a backup checks whether this node has caught up with the quorum."""
 
 
 class StoreHandlers(Handlers[StoreAccess]):
@@ -196,34 +194,16 @@ class StoreHandlers(Handlers[StoreAccess]):
     async def store_backup(
         self, params: p.BackupParams, caller: Caller
     ) -> AsyncGenerator[p.BackupItem]:
-        consistency = consistency_of(self._node)
-        revision = 0 if params.stale else await StoredRecords(self._node).revision_of_quorum()
-        if consistency.voter is None:
-            raise Refused("unsupported", "this node keeps no data: ask a voter")
-        deadline = self._clock.now() + REQUEST_TIMEOUT_S
-        while consistency.voter is None or consistency.voter.replica.registry.revision < revision:
-            if self._clock.now() > deadline:
-                raise Refused(
-                    "timed-out", "this node is behind the others: try again, or ask another node"
-                )
-            await self._clock.sleep(CATCH_UP_POLL_INTERVAL_S)
-        voter = consistency.voter
-        electorate = voter.committed_configuration
-        state = voter.replica.loaded()
-        if params.stale:
-            state, _ = await consistency.local_state()
-        captured = state.capture()
-        del state  # a slow client must not keep a state in memory that a snapshot has replaced
-        self._audit.command(caller, "store backup", {"revision": captured.revision})
-        pages = voter.pager.stored
-        slices = captured.slices()
-        count = 0
-        with pages.pinned(captured.pages.names):
-            yield p.BackupItem(header=self._backup_header(captured, electorate))
-            while part := await pages.run_for_client(lambda: next(slices, b"")):
+        copying = store_copy(self._node, is_stale=params.stale, salvages=params.salvage)
+        async with copying as (voter, captured, loss):
+            self._audit.command(caller, "store backup", {"revision": captured.revision})
+            slices = captured.slices()
+            count = 0
+            yield p.BackupItem(header=self._backup_header(captured, voter.committed_configuration))
+            while part := await voter.pager.stored.run_for_client(lambda: next(slices, b"")):
                 count += 1
                 yield p.BackupItem(slice=part)
-        yield p.BackupItem(slices=count)
+        yield p.BackupItem(slices=count, lacks=described(loss) if loss else "")
 
     def _backup_header(self, captured: Captured, electorate: Configuration) -> p.BackupHeader:
         return p.BackupHeader(

@@ -12,6 +12,7 @@ from muster.store.paging.applier import Applier
 from muster.store.paging.exchange import PIN_S, PageServer
 from muster.store.paging.loader import PageLoader
 from muster.store.paging.repair import Repair
+from muster.store.paging.salvage import Salvage
 from muster.store.paging.stored_pages import StoredPages
 from muster.store.paging.writer import PageWriter
 
@@ -23,7 +24,7 @@ if TYPE_CHECKING:
 
 
 class Pager:
-    """Start `run`. `Applier` and `Repair` document the callbacks."""
+    """Start `run`. `Applier`, `Repair` and `Salvage` document the callbacks."""
 
     def __init__(
         self,
@@ -33,6 +34,7 @@ class Pager:
         *,
         on_progress: Callable[[], None],
         peers: Callable[[], Sequence[NodeId]],
+        others: Callable[[], Sequence[NodeId]],
         hand_over: Callable[[], None],
         replace_state: Callable[[NodeId], Awaitable[None]],
     ) -> None:
@@ -59,6 +61,7 @@ class Pager:
             hand_over=hand_over,
             replace_state=replace_state,
         )
+        self.salvage = Salvage(stored, self.writer, self.repair, ports, others)
         self.admission = Admission(stored, self.loader, self.writer, on_stall=hand_over)
         self.fetching_bytes = 0
         """The size of the pages that the present catch-up has to fetch."""

@@ -172,9 +172,7 @@ class Requests:
         only: Sequence[str] = (),
     ) -> DoneResult:
         """Give a user or a group a role on all hosts. `only` limits it to name patterns."""
-        return self._client.call(
-            "access.grant", name=name, role=role, kind=kind, only=list(only)
-        )
+        return self._client.call("access.grant", name=name, role=role, kind=kind, only=list(only))
 
     def revoke(
         self,
@@ -186,9 +184,7 @@ class Requests:
     ) -> DoneResult:
         """Revoke the grants of a user or a group: all, or those with `role` or a pattern of
         `only`."""
-        return self._client.call(
-            "access.revoke", name=name, kind=kind, role=role, only=list(only)
-        )
+        return self._client.call("access.revoke", name=name, kind=kind, role=role, only=list(only))
 
     def create_token(
         self,
@@ -229,9 +225,9 @@ class Requests:
         the silence."""
         return self._client.call("alerts.silence", what=what, for_s=for_s, reason=reason)
 
-    def dump_store(self) -> Iterator[BackupItem]:
+    def dump_store(self, *, salvage: bool = False) -> Iterator[BackupItem]:
         """Iterate over the parts of a backup of the store. A node without a vote asks a voter."""
-        return self._client._items("backup.store")
+        return self._client._items("backup.store", salvage=salvage)
 
     def dump_shared(self) -> Iterator[StreamItem]:
         """Iterate over the parts of a file with this host's replica of the shared data."""
@@ -271,9 +267,7 @@ class Requests:
         """Retain a snapshot of a program's btrfs volume as it is now."""
         return self._client.call("volumes.retain", name=name)
 
-    def snapshot_files(
-        self, name: str, snapshot: str, path: str
-    ) -> Iterator[SnapshotFilesItem]:
+    def snapshot_files(self, name: str, snapshot: str, path: str) -> Iterator[SnapshotFilesItem]:
         """Iterate over the entries of a directory in a retained snapshot. No link is followed."""
         return self._client._items("volumes.files", name=name, snapshot=snapshot, path=path)
 
@@ -363,9 +357,7 @@ class Requests:
     ) -> HistoryResult:
         """Return up to `points` values of each of these vital signs on each host, over the past
         `last_s` seconds."""
-        return self._client.call(
-            "health.history", signs=list(signs), last_s=last_s, points=points
-        )
+        return self._client.call("health.history", signs=list(signs), last_s=last_s, points=points)
 
     def performance(self) -> PerformanceResult:
         """Report how fast the cluster is, and what would make it faster."""
@@ -430,8 +422,8 @@ class Requests:
         between 256 MiB and 8 GiB."""
         return self._client.call("store.limit", limit_bytes=limit_bytes)
 
-    def backup(self, *, stale: bool = False) -> Iterator[BackupItem]:
+    def backup(self, *, salvage: bool = False, stale: bool = False) -> Iterator[BackupItem]:
         """Iterate over a backup of the store: a header, slices, and their number. `muster store
         backup` turns these into the file that `muster store restore` reads. `stale` reads this
         host's replica, without a quorum."""
-        return self._client._items("store.backup", stale=stale)
+        return self._client._items("store.backup", salvage=salvage, stale=stale)
