@@ -111,28 +111,35 @@ class Side:
         self.muster("restore", self.backups, "--only", "chat")
         self.await_voters()
 
-    def replace_voter(self) -> float:
-        """The time from the start of a node with an empty disk until it votes."""
+    def replace_voter(self) -> Figures:
+        """The time until a node with an empty disk votes: from its start, and from the moment at
+        which it gets a seat. The leader waits some seconds before that, whatever the store has."""
         leader = self.cluster.wait_for_leader()
         node = next(each for each in self.cluster.nodes[1:] if each is not leader)
         node.stop()
         self.muster("forget", node.name)
+        wait_for(lambda: len(answer_of(leader, "raft").voters) < 3, 60, "its seat stays")
         shutil.rmtree(node.directory / "state")
         (node.directory / "state").mkdir(mode=0o700)
         os.sync()
         term = answer_of(leader, "raft").term
         node.start(self._environ)
+
+        def has_seat() -> bool:
+            return any(row.name == node.name for row in answer_of(leader, "raft").voters)
+
+        waiting_s = seconds(lambda: wait_for(has_seat, TIMEOUT_S, f"{node.name} gets no seat"))
         took_s = seconds(self.await_voters)
         if answer_of(leader, "raft").term != term:
             sys.exit("bench bulk: there was an election while a voter joined")
-        return took_s
+        return {"joining voter": waiting_s + took_s, "from its seat on": took_s}
 
     def cycle(self) -> Figures:
         """Remove the class, restore it, and replace a voter."""
         return {
             "rm": seconds(self.remove),
             "restore --only": seconds(self.restore),
-            "joining voter": self.replace_voter(),
+            **self.replace_voter(),
         }
 
     def import_anew(self) -> float:

@@ -473,8 +473,10 @@ def _check_bulk(operation: BulkTransaction) -> None:
         raise UsageError(f"a save can make {BULK_CHANGES_MAX} changes")
     if operation.state.key.startswith(operation.prefix):
         raise UsageError("a transaction can change a key only once")
-    for change in operation.changes():
-        check_operation(change)
+    check_operation(operation.state)
+    if values := operation.values:
+        _check_key(operation.prefix + max(map(str.encode, values), key=len).decode())
+        check_operation(Put(operation.prefix, max(values.values(), key=len)))
     _check_encoded_size(operation, LOG_ENTRY_BYTES_MAX)
 
 

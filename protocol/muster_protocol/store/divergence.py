@@ -36,12 +36,24 @@ from muster_protocol.types import NodeId
 
 FINGERPRINT_BYTES: Final = 16
 MODULUS: Final = 1 << (8 * FINGERPRINT_BYTES)
+_EMPTY_HASH: Final = blake2b(digest_size=FINGERPRINT_BYTES)
 
 
 def hash_of(item: object, name: str = "") -> int:
     """The hash of one item. `name`: for an item that does not contain its own."""
     digest = blake2b(encode([name, item]), digest_size=FINGERPRINT_BYTES).digest()
     return int.from_bytes(digest, "big")
+
+
+def sum_of_hashes(items: Iterable[object]) -> int:
+    """The sum of `hash_of` for items that contain their names. Copying a hash is faster than
+    making one."""
+    total = 0
+    for item in items:
+        digest = _EMPTY_HASH.copy()
+        digest.update(encode(("", item)))
+        total += int.from_bytes(digest.digest())
+    return total
 
 
 class Hashes:

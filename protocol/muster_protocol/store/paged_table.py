@@ -16,6 +16,7 @@ from __future__ import annotations
 import bisect
 import collections
 import contextlib
+import functools
 import itertools
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -25,7 +26,7 @@ import msgspec
 
 from muster_protocol.errors import StorageError
 from muster_protocol.store.commands import KeyValue
-from muster_protocol.store.divergence import hash_of
+from muster_protocol.store.divergence import sum_of_hashes
 from muster_protocol.store.page_cache import PageCache
 from muster_protocol.store.pages import (
     LAST_BOUND,
@@ -68,7 +69,7 @@ class _OpenPage(msgspec.Struct, eq=False):
     """The keys that have changed since they were hashed, each with the entry that the sum has."""
 
     def sorted_entries(self) -> list[KeyValue]:
-        return [self.entries[key] for key in sorted(self.entries)]
+        return list(map(self.entries.__getitem__, sorted(self.entries)))
 
     @property
     def memory_bytes(self) -> int:
@@ -220,7 +221,8 @@ class PagedTable:
         """The pages for these keys that have to be loaded."""
         if len(self._open) == len(self._firsts):
             return []
-        return self._cold({bisect.bisect_right(self._firsts, key) - 1: None for key in keys})
+        after = dict.fromkeys(map(functools.partial(bisect.bisect_right, self._firsts), keys))
+        return self._cold(position - 1 for position in after)
 
     def loading(self, work: Callable[[], T]) -> T:
         """Run `work`, and load the pages that it needs. Blocks. Errors: StorageError."""
@@ -280,6 +282,21 @@ class PagedTable:
         elif growth := len(entry.value) - len(old.value):
             self._resize(position, page, 0, growth)
         return old
+
+    def is_gap(self, first: str, end: str) -> bool:
+        """Whether a range lies in one page, and has no entries. Errors: NotLoaded."""
+        positions = self._positions(first, end)
+        if len(positions) != 1:
+            return False
+        return not any(first <= key < end for key in self._page(positions[0]).entries)
+
+    def fill_gap(self, entries: dict[str, KeyValue], size: int) -> None:
+        """Add entries of this size within a range for which `is_gap` was true in this command."""
+        position = bisect.bisect_right(self._firsts, next(iter(entries))) - 1
+        page = self._changing(position)
+        page.entries.update(entries)
+        page.unhashed = dict.fromkeys(entries) | page.unhashed
+        self._resize(position, page, len(entries), size)
 
     def delete(self, key: str) -> KeyValue | None:
         """Delete a key that this command has read. Returns its entry."""
@@ -372,26 +389,29 @@ class PagedTable:
             self._seal(first, page)
 
     def _split(self, position: int, page: _OpenPage) -> None:
-        target = page
-        target_size = 0
-        for entry in page.sorted_entries():
-            size = entry_size(entry)
-            if target_size and target_size + size > self._bytes_max(position) * 2 // 3:
-                target = _OpenPage()
-                target_size = 0
-                position += 1
-                self._firsts.insert(position, entry.key)
-                self.names.insert(position, _CHANGED)
-                self._open[entry.key] = target
-                self._unhashed[target] = None
-            target_size += size
-            if target is not page:
-                del page.entries[entry.key]
-                page.unhashed.setdefault(entry.key, entry)
-                page.size -= size
-                target.entries[entry.key] = entry
-                target.unhashed[entry.key] = None
-                target.size += size
+        keys = sorted(page.entries)
+        entries = list(map(page.entries.__getitem__, keys))
+        sizes_before = [0, *itertools.accumulate(map(entry_size, entries))]
+
+        def end_of_part(start: int) -> int:
+            size_max = sizes_before[start] + self._bytes_max(position) * 2 // 3
+            return max(start + 1, bisect.bisect_right(sizes_before, size_max) - 1)
+
+        start = end_of_part(0)
+        page.entries = dict(zip(keys[:start], entries, strict=False))
+        page.size = sizes_before[start]
+        page.unhashed = dict(zip(keys[start:], entries[start:], strict=True)) | page.unhashed
+        while start < len(keys):
+            position += 1
+            self._firsts.insert(position, keys[start])
+            self.names.insert(position, _CHANGED)
+            end = end_of_part(start)
+            moved = dict(zip(keys[start:end], entries[start:end], strict=True))
+            size = sizes_before[end] - sizes_before[start]
+            part = _OpenPage(moved, size, unhashed=dict.fromkeys(moved))
+            self._open[keys[start]] = part
+            self._unhashed[part] = None
+            start = end
 
     def pages_from(self, key: str, count: int) -> tuple[range, str | None]:
         """The positions of some pages from this key on, and the key after them, if there is one."""
@@ -421,12 +441,8 @@ class PagedTable:
             self._hash(page)
 
     def _hash(self, page: _OpenPage) -> None:
-        difference = 0
-        for key, old in page.unhashed.items():
-            if old is not None:
-                difference -= hash_of(old)
-            if (new := page.entries.get(key)) is not None:
-                difference += hash_of(new)
+        new = filter(None, map(page.entries.get, page.unhashed))
+        difference = sum_of_hashes(new) - sum_of_hashes(filter(None, page.unhashed.values()))
         page.unhashed.clear()
         page.hash_sum += difference
         self.sum += difference
@@ -437,7 +453,8 @@ class PagedTable:
         if not self.names[position]:
             entries = page.sorted_entries()
             changed = filter(None, map(page.entries.get, page.unhashed))
-            plans = any(map(has_plans, entries if page.may_have_plans else changed))
+            has_states = bool(entries) and entries[-1].key >= STATES
+            plans = has_states and any(map(has_plans, entries if page.may_have_plans else changed))
             page.may_have_plans = plans
             self._hash(page)
             name, data = seal(entries, hash_sum=page.hash_sum, size=page.size, has_plans=plans)

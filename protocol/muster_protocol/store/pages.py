@@ -17,7 +17,7 @@ import msgspec
 
 from muster_protocol.base.wire.framing import Decoder, encode
 from muster_protocol.store.commands import KeyValue
-from muster_protocol.store.divergence import FINGERPRINT_BYTES, MODULUS, hash_of
+from muster_protocol.store.divergence import FINGERPRINT_BYTES, MODULUS, sum_of_hashes
 from muster_protocol.store.usage import ENTRIES, STATES
 
 PAGED: Final = ("\0apart/", "\0before/", ENTRIES, STATES)
@@ -107,7 +107,7 @@ def intact(pages: Mapping[PageName, bytes]) -> dict[PageName, bytes]:
 def has_its_sum(name: PageName, data: bytes) -> bool:
     """Whether the entries of an intact page give the sum in its name. They do not if they were
     damaged in memory, before the page was sealed."""
-    return sum(map(hash_of, entries_in(data))) % MODULUS == totals_of(name).hash_sum
+    return sum_of_hashes(entries_in(data)) % MODULUS == totals_of(name).hash_sum
 
 
 def _digest(data: bytes) -> bytes:

@@ -174,7 +174,7 @@ def paged_keys(operation: commands.Operation) -> list[str]:
         keys = [change.key for change in operation.then]
     elif isinstance(operation, commands.BulkTransaction):
         names = itertools.chain(operation.values, *operation.ranges)
-        keys = [operation.state.key, *(operation.prefix + name for name in names)]
+        keys = [operation.state.key, *map(operation.prefix.__add__, names)]
     elif isinstance(operation, commands.Purge):
         keys = operation.prefixes
     elif isinstance(operation, commands.Abandon):

@@ -247,11 +247,11 @@ class _Restore:
         task = self._state.entry(TASKS + name)
         found = (stored_agents(self._index.scan, each, task) for each in (name, f"{name}/"))
         for agent in itertools.chain.from_iterable(found):
-            if full := states.add(agent.name, agent.saved):
+            for full in states.add({agent.name: agent.saved}):
                 yield full, {}
-            for key, value in agent.entries.items():
-                if full := entries.add(f"{agent.name}\0{key}", value):
-                    yield {}, full
+            start = f"{agent.name}\0"
+            for full in entries.add({start + key: value for key, value in agent.entries.items()}):
+                yield {}, full
         if states.items:
             yield states.items, {}
         if entries.items:
@@ -285,17 +285,23 @@ class _Batch:
         self._size_bytes = 0
         self.items: dict[str, bytes] = {}
 
-    def add(self, key: str, value: bytes) -> dict[str, bytes] | None:
-        """Returns the earlier items if this one has to begin the next batch."""
-        size_bytes = len(key.encode()) + len(value)
-        full = None
-        if len(self.items) == self._count_max or self._size_bytes + size_bytes > BATCH_BYTES_MAX:
-            full = self.items
+    def add(self, items: dict[str, bytes]) -> Iterator[dict[str, bytes]]:
+        """Add these items, and yield each batch that is full."""
+        size_bytes = len("".join(items).encode()) + sum(map(len, items.values()))
+        if len(items) > 1 and not self._fits(len(items), size_bytes):
+            for key, value in items.items():
+                yield from self.add({key: value})
+            return
+        if not self._fits(len(items), size_bytes):
+            yield self.items
             self.items = {}
             self._size_bytes = 0
-        self.items[key] = value
+        self.items |= items
         self._size_bytes += size_bytes
-        return full
+
+    def _fits(self, count: int, size_bytes: int) -> bool:
+        has_place = len(self.items) + count <= self._count_max
+        return has_place and self._size_bytes + size_bytes <= BATCH_BYTES_MAX
 
 
 def _repeats(saved: Contents, programs: dict[str, Program]) -> list[str]:

@@ -14,12 +14,13 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
 import msgspec
+import trio
 
 from muster.base.net.peers import CONNECTION_ERRORS
 from muster.store.disk.page_files import batches
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.base.wire.hello import Purpose
-from muster_protocol.errors import RemoteError
+from muster_protocol.errors import RemoteError, StorageError
 from muster_protocol.store import page_messages as m
 from muster_protocol.store.pages import PageName, intact
 
@@ -42,6 +43,9 @@ FETCHING_S: Final = 5.0
 """A follower counts as fetching for so long after its last request."""
 
 ROUNDS_MAX: Final = 2
+
+FETCHED_BATCHES_MAX: Final = 2
+"""So many replies may wait while the disk writes an earlier one. They share the next write."""
 
 
 class _Transfer(msgspec.Struct):
@@ -100,11 +104,32 @@ async def fetch_pages(
     Errors: `CONNECTION_ERRORS`, StorageError.
     """
     lacking = len(names)
-    for batch in batches(names):
-        sent = m.SENT_PAGES.decode(await ask(ports, peer, m.PagesWanted(batch)))
-        if pages := intact({name: sent[name] for name in batch if name in sent}):
-            await writer.add(pages)
-            lacking -= len(pages)
+    sender, receiver = trio.open_memory_channel[dict[PageName, bytes]](FETCHED_BATCHES_MAX)
+    failures: list[Exception] = []
+
+    async def fetch() -> None:
+        with sender:
+            try:
+                for batch in batches(names):
+                    sent = m.SENT_PAGES.decode(await ask(ports, peer, m.PagesWanted(batch)))
+                    await sender.send(intact({name: sent[name] for name in batch if name in sent}))
+            except CONNECTION_ERRORS as error:  # the next attempt keeps what has come so far
+                failures.append(error)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(fetch)
+        try:
+            async for pages in receiver:
+                for _ in range(receiver.statistics().current_buffer_used):
+                    pages.update(receiver.receive_nowait())
+                if pages:
+                    await writer.add(pages)
+                lacking -= len(pages)
+        except StorageError as error:  # the nursery would wrap it in a group
+            failures.insert(0, error)
+            nursery.cancel_scope.cancel()
+    if failures:
+        raise failures[0]
     return lacking
 
 
