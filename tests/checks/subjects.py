@@ -20,7 +20,7 @@ SUBJECTS: Final = {
     "agents": """agent* asyncio_libraries blob_calls call_outcomes executor opentelemetry pool_data
         queue* resources streams stuck_threads traces values variable* bulk_saves""",
     "api": "api_* http_api remote",
-    "backups": "backup restore_one_program whole_backup",
+    "backups": "backup lost_pages restore_one_agent restore_one_program whole_backup",
     "base": """addresses firewalls flight_records hostile* mesh no_pickle notify wall_clock
         wireguard""",
     "blobs": "artifacts blob* durable_blobs",
@@ -52,8 +52,8 @@ SUBJECTS: Final = {
     "signals": "built_in_signals router_* signal_words",
     "simulator": "*_swarm regressions simulate",
     "store": """acknowledged applying bulk_saves commit_news crash_states divergence durability
-        full_* large_writes lease* lock* paging raft_* recovery seats splits survivors_* votes
-        witness local_reads log_replay regressions""",
+        full_* large_writes lease* lock* lost_pages paging raft_* recovery seats splits survivors_*
+        votes witness local_reads log_replay regressions""",
     "systemd": "unit",
     "testing": "agents",
     "volumes": """btrfs_image data_freeze group_data grown_image power_cuts program_data

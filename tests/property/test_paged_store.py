@@ -1,14 +1,17 @@
 """A store with tiny pages and caches answers as one in memory does, and has what a model has."""
 
+import collections
 import random
 
 import pytest
 
-from muster_protocol.agents.state import SavedState
+from muster_protocol.agents.state import IMPORTING, SAVED_STATES, SavedState
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.programs.records import BEFORE, ENTRIES, STATES, entries_of
 from muster_protocol.store import commands as c
-from muster_protocol.store.pages import NotLoaded, has_its_sum
+from muster_protocol.store import insertions
+from muster_protocol.store.losses import LAST_LOSS, LOSSES
+from muster_protocol.store.pages import NotLoaded, has_its_sum, spans_of
 from muster_protocol.store.registry import Registry
 from muster_protocol.store.usage import entry_size, has_plans
 from muster_protocol.store.versions import NEWEST
@@ -141,6 +144,94 @@ def test_paging_changes_no_result(seed, open_bytes):
             store.restart()
             assert all(has_its_sum(*page) for page in store.disk.items())
     assert store.loads > 100
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_the_shortcut_for_insertions_changes_no_result(seed, monkeypatch):
+    rng = random.Random(seed)
+    fast, slow = OnDisk(20_000), OnDisk(20_000)
+    shortcuts = []
+    carry_out = insertions.Insertion.carry_out
+
+    def counted(insertion, *arguments, **options):
+        shortcuts.append(insertion)
+        carry_out(insertion, *arguments, **options)
+
+    monkeypatch.setattr(insertions.Insertion, "carry_out", counted)
+    for store in (fast, slow):
+        store.registry.store_bytes_max = 30_000
+        store.do(c.Put("\0programs/chat", encode({"quota_bytes": 20_000})))
+    for _ in range(200):
+        operation = random_operation(rng)
+        if rng.random() < 0.2:  # as a restore, which may cross the bounds of programs
+            names = [f"{agent}\0{rng.randrange(60):02}" for agent in rng.sample(AGENTS, 2)]
+            operation = c.BulkTransaction(
+                (), c.Put("user", b""), ENTRIES, (), dict.fromkeys(names, b"1")
+            )
+        results = []
+        for store, values_min in ((fast, 1), (slow, 10_000)):
+            monkeypatch.setattr(insertions, "VALUES_MIN", values_min)
+            results.append(
+                (store.do(operation), store.registry.fingerprint(), store.registry.usage)
+            )
+        assert results[0] == results[1]
+    assert fast.registry.digest() == slow.registry.digest()
+    assert fast.registry.store_bytes == slow.registry.store_bytes
+    assert len(shortcuts) > 10
+
+
+def data_by_agent(registry):
+    data = collections.defaultdict(dict)
+    for entry in registry.capture().all_entries():
+        if entry.key.startswith((STATES, ENTRIES)):
+            data[entry.key.split("/", 1)[1].partition("\0")[0]][entry.key] = entry.value
+    return data
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_lost_pages_cost_only_their_agents_on_any_replica(seed, monkeypatch):
+    rng = random.Random(seed)
+    agents = [
+        "chat-x",
+        "queue",
+        *(f"{name}/1/{n}" for name in ("chat", "plain") for n in range(25)),
+    ]
+    saves = [
+        c.Put(f"\0programs/{name}", encode({})) for name in ("chat", "chat-x", "plain", "queue")
+    ]
+    for agent in agents:
+        count = 0 if agent.startswith("plain") else rng.choice((0, 2, 20))
+        values = {f"{number:02}": b"text" for number in range(count)}
+        saves.append(c.BulkTransaction((), state(agent), entries_of(agent), (), values))
+    intact, damaged = OnDisk(), OnDisk()
+    for store, page_bytes in ((intact, 1_300), (damaged, 800)):
+        monkeypatch.setattr("muster_protocol.store.paged_table.PAGE_BYTES", page_bytes)
+        for save in saves:
+            store.do(save)
+        store.restart()
+    before = data_by_agent(intact.registry)
+    table = damaged.registry.paged
+    lost = rng.sample(table.names, rng.choice((1, 1, 3, 10, len(table.names))))
+    spans = tuple(spans_of(table.firsts, table.names, lost))
+    for name in lost:
+        del damaged.disk[name]
+    assert damaged.do(c.Abandon((), spans)) == intact.do(c.Abandon((), spans))
+    registry = damaged.registry
+    recounted = Registry.restore(registry.capture().slices())
+    assert registry.fingerprint() == intact.registry.fingerprint() == recounted.fingerprint()
+    assert registry.usage == intact.registry.usage
+    assert registry.usage.programs == recounted.usage.programs
+    loss = LOSSES.decode(registry.entry(LAST_LOSS).value)
+    after = data_by_agent(registry)
+    vanished = collections.Counter(
+        agent.partition("/")[0] for agent in before if agent not in after
+    )
+    assert loss.others == vanished
+    assert set(loss.agents) == {agent for agent, data in after.items() if data != before[agent]}
+    for agent in loss.agents:
+        assert SAVED_STATES.decode(after[agent][STATES + agent]).code == IMPORTING
+        own = [(STATES + agent, f"{STATES}{agent}\0"), (entries_of(agent), f"{ENTRIES}{agent}\1")]
+        assert any(a < end and first < b for a, b in own for first, end in spans)
 
 
 def with_entries(count):

@@ -21,7 +21,6 @@ from muster.store.replica import SnapshotPolicy
 from muster_protocol.agents.state import SavedState
 from muster_protocol.base.features import PAGES
 from muster_protocol.base.wire.framing import encode
-from muster_protocol.control.states import ClassParams
 from muster_protocol.control.store import BackupParams
 from muster_protocol.errors import Refused, UsageError
 from muster_protocol.programs import records as r
@@ -33,7 +32,15 @@ from muster_protocol.store.registry import Registry
 from muster_protocol.store.versions import NEWEST
 from testkit.control import ME, ask, audit_of, store_requests_of
 from testkit.node_cluster import node_cluster, registry_of
-from testkit.paged_cluster import AGENTS, TINY, chat_cluster, database_of, use_tiny_pages, voter_of
+from testkit.paged_cluster import (
+    AGENTS,
+    TINY,
+    chat_cluster,
+    damage,
+    database_of,
+    use_tiny_pages,
+    voter_of,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -43,14 +50,6 @@ MIB = 2**20
 @pytest.fixture(autouse=True)
 def tiny_pages(monkeypatch):
     use_tiny_pages(monkeypatch)
-
-
-def damage(sim, chat, agent):
-    """Change a letter in each copy of an agent's first message. The pages still decode."""
-    data = sim.host.disk.files[database_of(sim)].data
-    value = min(chat.acknowledged[agent]).encode() * 3
-    assert value in data
-    data[:] = data.replace(value, value[:-1] + b"x")
 
 
 async def problems(sim):
@@ -458,14 +457,14 @@ async def declare_chat(chat, sim):
 
 
 async def begun_export(chat, sim, monkeypatch):
-    """The rest of an export in small groups, whose reader has taken the first agent."""
+    """The rest of a non-voter's export in small groups, whose reader has taken the first agent."""
     monkeypatch.setattr("muster.agents.stored.transfer.GROUP_BYTES", 2_000)
     monkeypatch.setattr("muster_protocol.store.tables.SIZED_AGENTS_MAX", 8)
     await declare_chat(chat, sim)
     for agent in AGENTS:
         await chat.do(sim, c.Put(STATES + agent, encode(SavedState(1, "one", encode({})))))
     handlers = StateHandlers(sim.running.ports, audit_of(sim))
-    pieces = handlers.states_export(ClassParams(name="chat"), ME)
+    pieces = handlers._export_through_leader("chat")
     await anext(pieces)
     return pieces
 

@@ -18,6 +18,7 @@ from muster.backups.commands import restore_programs
 from muster.backups.commands.open_rollouts import predates_trial
 from muster.scheduler.handlers.volume_status import allocation_of
 from muster.store.commands.contents import outline_of
+from muster.store.disk.backups import Backup
 from muster_protocol.control.backups import VolumeHostRow
 from muster_protocol.programs.exchange import HealthChecked
 from muster_protocol.scheduler.export_source import sources
@@ -137,7 +138,7 @@ class Deployments(Operator):
             cluster=self.hosts.id,
             revision=state.revision,
             hosts=list(HOSTS),
-            contents=outline_of(SimpleNamespace(slices=slices, header=state))[1],
+            contents=outline_of(Backup(state, slices, "", 0))[1],
             missing={},
             volumes={"web": self._export(state)} if "--data" in self.options else {},
         )

@@ -45,6 +45,14 @@ def database_of(sim):
     return name
 
 
+def damage(sim, chat, agent):
+    """Change a letter in each copy of an agent's first message. The pages still decode."""
+    data = sim.host.disk.files[database_of(sim)].data
+    value = min(chat.acknowledged[agent]).encode() * 3
+    assert value in data
+    data[:] = data.replace(value, value[:-1] + b"x")
+
+
 class Chat:
     """Each save adds one message to an agent."""
 

@@ -116,6 +116,8 @@ class Snapshots:
         stored = self._pager.stored
         if not (obsolete := stored.table.cache.obsolete_bytes):
             return False
+        if stored.damaged and not stored.damaged.isdisjoint(stored.table.cache.obsolete):
+            return True  # a start would still need that page
         manifest = self._voter.journal.manifest
         return stored.policy.is_snapshot_due(
             obsolete=obsolete,
@@ -314,7 +316,7 @@ class Snapshots:
             raise DiskFull(f"the agents' data needs {needed // 2**20} MiB of free space")
         self._pager.fetching_bytes = size
         try:
-            unsent = await fetch_pages(self._ports, self._pager.writer, peer, lacking)
+            unsent, _ = await fetch_pages(self._ports, self._pager.writer, peer, lacking)
         finally:
             self._pager.fetching_bytes = 0
         if unsent:

@@ -13,13 +13,14 @@ import msgspec
 
 from muster.agents.caller import AgentCaller
 from muster.agents.store_client import StoreClient
-from muster.agents.stored import migration, sizes, tasks, transfer
+from muster.agents.stored import migration, reloads, sizes, tasks, transfer
 from muster.agents.stored.access import AgentStore
 from muster.testing._background import Background
 from muster.testing.lone_node import LoneNode
 from muster_protocol.agents.link import CALL_S
 from muster_protocol.control.bases import DoneResult
 from muster_protocol.control.methods import METHODS
+from muster_protocol.control.programs import RemovedResult
 from muster_protocol.errors import UsageError
 
 Ask = Callable[[str, dict[str, Any]], Awaitable[Any]]
@@ -45,7 +46,12 @@ class LoneDaemon:
             "programs.remove": self._remove,
             "states.usage": lambda _: sizes.usage(store),
             "states.export": self._export,
-            "states.import": lambda params: transfer.import_pieces(store, params, node.clock),
+            "states.import": lambda params: transfer.import_pieces(
+                store,
+                params,
+                node.clock,
+                reload=functools.partial(reloads.reload, node, caller.call),
+            ),
             "states.migrate": lambda params: migration.migrate(store, params, node, caller.call),
         }
 
@@ -69,11 +75,11 @@ class LoneDaemon:
         await self._set_wanted(params.name, is_wanted)
         return DoneResult(message=f"{params.name} {'starts' if is_wanted else 'stops'}")
 
-    async def _remove(self, params: Any) -> DoneResult:
+    async def _remove(self, params: Any) -> RemovedResult:
         await self._set_wanted(params.name, None)
         await tasks.begin_removal(self._store, params.name)
         await tasks.finish(self._store, params.name, self._clock, within_s=CALL_S)
-        return DoneResult(message=f"{params.name} is removed")
+        return RemovedResult(message=f"{params.name} is removed")
 
 
 class AsyncRequests:

@@ -176,6 +176,12 @@ class ProgramParams(Params, frozen=True, kw_only=True):
     name: str
 
 
+class RemovedResult(DoneResult, frozen=True, kw_only=True):
+    """`warning`: names the agents whose damaged pages the removal has given up."""
+
+    warning: str = ""
+
+
 class RemoveParams(ProgramParams, frozen=True, kw_only=True):
     """`name`: an existing program. `expected`: as in `PutParams`."""
 
@@ -992,7 +998,7 @@ PROGRAM_METHODS: Final[Mapping[str, Method]] = {
     "programs.sync": Method("wait", DEPLOY_NAME, ProgramParams, DoneResult),
     "programs.verify": Method("wait", DEPLOY_ALL, ProgramParams, DoneResult),
     "programs.use": Method("command", DEPLOY_ALL, DataUseParams, DoneResult),
-    "programs.remove": Method("command", DEPLOY_ALL, RemoveParams, DoneResult),
+    "programs.remove": Method("command", DEPLOY_ALL, RemoveParams, RemovedResult),
     "programs.logs": Method("items", DEPLOY_NAME, ProgramLogsParams, ProgramLogItem),
     "programs.trace": Method("items", Right("deploy", "filter"), CallLogsParams, ProgramLogItem),
     "programs.output": Method("read", DEPLOY_NAME, OutputParams, OutputResult),

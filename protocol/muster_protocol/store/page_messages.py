@@ -17,7 +17,8 @@ REQUEST_BYTES_MAX: Final = 2 * 1024 * 1024
 
 
 class PagesWanted(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """The reply has those of these pages that the voter can read."""
+    """The reply has those of these pages that the voter can read. A page that is damaged in its
+    present state, too, has no bytes."""
 
     names: Annotated[list[PageName], msgspec.Meta(max_length=REQUEST_PAGES_MAX)]
 

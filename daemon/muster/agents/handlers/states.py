@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress
 from typing import Final
@@ -19,21 +20,21 @@ from muster.agents.handlers.restarts import (
     while_stopped,
 )
 from muster.agents.handlers.stored_tasks import agent_store, has_tasks, restart
-from muster.agents.stored import migration, sizes, tasks, transfer
+from muster.agents.stored import migration, reloads, sizes, tasks, transfer
 from muster.agents.stored.access import AgentStore
 from muster.control.requests import Caller, Handlers
 from muster.store.handlers.stored_records import StoredRecords, consistency_of, require_feature
 from muster_protocol.agents import link
 from muster_protocol.agents.entries import PURGE_MARKER
 from muster_protocol.agents.offsets import as_shown
-from muster_protocol.agents.planned import RELOAD, RESET, PlannedAction, planned_in, without
+from muster_protocol.agents.planned import RESET, PlannedAction, planned_in, without
 from muster_protocol.agents.state import APARTS, SAVED_STATES, STATE_BYTES_MAX, SavedState
 from muster_protocol.base import features
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.control import programs as p
 from muster_protocol.control import states as s
 from muster_protocol.control.bases import DoneResult, NoParams
-from muster_protocol.errors import OutcomeUnknown, Refused, UsageError
+from muster_protocol.errors import Refused, UsageError
 from muster_protocol.programs.agent_names import called_name, full_name, instance_of
 from muster_protocol.programs.records import (
     ALLOCATIONS,
@@ -66,13 +67,18 @@ class StateHandlers(Handlers[AgentHandlerContext]):
         self, params: s.ClassParams, caller: Caller
     ) -> AsyncGenerator[s.AgentPiece]:
         await (await self._store_for("an export")).keyed_class(params.name)
-        store = AgentStore(self._read_patiently)
         self._audit.command(caller, "state export", {"program": params.name})
         is_voter = consistency_of(self._node).voter is not None
-        local = VoterExport(self._node, params.name).pieces
-        async with aclosing(local() if is_voter else transfer.export(store, params.name)) as pieces:
+        export = self._export_here if is_voter else self._export_through_leader
+        async with aclosing(export(params.name)) as pieces:
             async for piece in pieces:
                 yield piece
+
+    def _export_here(self, name: str) -> AsyncGenerator[s.AgentPiece]:
+        return VoterExport(self._node, name).pieces()
+
+    def _export_through_leader(self, name: str) -> AsyncGenerator[s.AgentPiece]:
+        return transfer.export(AgentStore(self._read_patiently), name)
 
     async def _read_patiently(self, operation: Operation) -> StoreResult:
         """An export may take minutes, and should outlast an election. Errors: Refused."""
@@ -89,7 +95,8 @@ class StateHandlers(Handlers[AgentHandlerContext]):
         self._audit.command(caller, "state import", fields)
         version = self._node.cluster_version()
         may_stage = features.STAGED_IMPORTS.in_cluster(version)
-        reload = self._reload if features.LIVE_IMPORTS.in_cluster(version) else None
+        calling = self._node.caller() if features.LIVE_IMPORTS.in_cluster(version) else None
+        reload = functools.partial(reloads.reload, self._node, calling.call) if calling else None
         revision = consistency_of(self._node).revision()
         try:
             return await transfer.import_pieces(
@@ -101,18 +108,6 @@ class StateHandlers(Handlers[AgentHandlerContext]):
             loss = await loss_since(self._node, revision) or "pages are damaged"
             reason = f"{loss}, and were given up now: repeat the import, with all of these agents"
             raise Refused("conflict", reason) from refused
-
-    async def _reload(self, agent_name: str, revision: int) -> None:
-        """Errors: Refused."""
-        imported = f"{agent_name} is imported, but may still use its earlier data"
-        try:
-            outcome = await self._call(agent_name, RELOAD, {"revision": revision})
-        except (Refused, OutcomeUnknown) as error:
-            raise Refused("failed", f"{imported} ({error}): repeat the import") from error
-        if outcome.refusal == "failed":
-            raise Refused("failed", f"{agent_name} is imported, but cannot run: {outcome.why}")
-        if outcome.refusal:  # its process still runs an earlier release
-            raise Refused("failed", f"{imported}: muster restart {agent_name.partition('/')[0]}")
 
     async def states_migrate(self, params: p.AgentsParams, caller: Caller) -> s.MigrationPage:
         store = await self._store_for("a migration of all keys")
@@ -211,14 +206,13 @@ class StateHandlers(Handlers[AgentHandlerContext]):
 
     async def _reset_one(self, agent_name: str) -> None:
         """Have the host of an agent reset it. Errors: Refused, OutcomeUnknown."""
-        outcome = await self._call(agent_name, RESET, {})
+        session = self._node.entropy.token_bytes(16).hex()
+        call = link.AgentCall(0, agent_name, RESET, encode({}), session, 1)
+        outcome = await self._calling().call(
+            call, deadline=self._node.clock.now() + RESTART_TIMEOUT_S
+        )
         if outcome.refusal:
             raise Refused(outcome.refusal, outcome.why)
-
-    async def _call(self, agent_name: str, action: str, params: object) -> link.CallOutcome:
-        session = self._node.entropy.token_bytes(16).hex()
-        call = link.AgentCall(0, agent_name, action, encode(params), session, 1)
-        return await self._calling().call(call, deadline=self._clock.now() + RESTART_TIMEOUT_S)
 
 
 async def forget_while_stopped(

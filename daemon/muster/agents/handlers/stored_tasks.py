@@ -12,6 +12,7 @@ from muster.base.polling import next_poll
 from muster.store.access import StoreAccess
 from muster.store.handlers.stored_records import StoredRecords, consistency_of
 from muster_protocol.base import features
+from muster_protocol.control.programs import RemovedResult
 from muster_protocol.effects import Notify
 from muster_protocol.errors import MusterError, OutcomeUnknown, Refused
 from muster_protocol.programs.records import PROGRAMS, PlanBasis, Program
@@ -65,8 +66,8 @@ async def _finish(node: StoreAccess, name: str, *, within_s: float) -> bool:
 
 async def remove(
     node: StoreAccess, name: str, code: tuple[str, ...], expected: PlanBasis | None = None
-) -> str:
-    """Remove a program. Returns the message for the user; "" if there was no such program."""
+) -> RemovedResult | None:
+    """Remove a program. None if there was no such program."""
     store = agent_store(node)
     revision = consistency_of(node).revision()
     was_there = await tasks.begin_removal(store, name, code, expected)
@@ -75,11 +76,12 @@ async def remove(
         loss = await loss_since(node, revision)
     except (Refused, OutcomeUnknown) as error:
         rest = f"the cluster deletes the rest of its data later ({error})"
-        return f"{name} is removed, and {rest}: muster state list"
+        return RemovedResult(message=f"{name} is removed, and {rest}: muster state list")
     if has_ended and not was_there:
-        return ""
+        return None
     rest = "" if has_ended else ", and the cluster deletes the rest of its data: muster state list"
-    return f"{name} is removed{rest}" + (f"; {loss}, and were given up" if loss else "")
+    warning = f"{loss}, and were given up" if loss else ""
+    return RemovedResult(message=f"{name} is removed{rest}", warning=warning)
 
 
 async def await_removal(node: StoreAccess, name: str) -> None:

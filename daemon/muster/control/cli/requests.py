@@ -58,7 +58,9 @@ class Requests:
         self.programs_put = call("programs.put", programs.PutParams, programs.PutResult)
         self.programs_list = call("programs.list", programs.ProgramsParams, programs.ProgramsResult)
         self.programs_call = call("programs.call", programs.AgentCallParams, programs.CallResult)
-        self.programs_remove = call("programs.remove", programs.RemoveParams, DoneResult)
+        self.programs_remove = call(
+            "programs.remove", programs.RemoveParams, programs.RemovedResult
+        )
         self.programs_removed_folders = call(
             "programs.removed-folders", programs.ProgramParams, rollouts.RemovedFoldersResult
         )

@@ -108,7 +108,9 @@ def end(context: Context, method: str, name: str, expected: PlanBasis | None = N
             if method == "programs.stop":
                 context.client.programs.stop(name)
             else:
-                context.requests.programs_remove(name=name, **expecting(context, name, expected))
+                basis = expecting(context, name, expected)
+                if warning := context.requests.programs_remove(name=name, **basis).warning:
+                    context.terminal.note(f"warning: {warning}")
         except NotFound:
             if not may_be_removed:
                 raise

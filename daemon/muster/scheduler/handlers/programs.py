@@ -307,7 +307,7 @@ class ProgramHandlers(LeaderHandlers):
 
     async def programs_remove(
         self, params: p.RemoveParams, caller: Caller, *, with_database: bool = False
-    ) -> DoneResult:
+    ) -> p.RemovedResult:
         name = params.name
         records = StoredRecords(self._node)
         if not with_database:
@@ -331,15 +331,16 @@ class ProgramHandlers(LeaderHandlers):
         has_folders = features.REMOVED_FOLDERS.in_cluster(self._node.cluster_version())
         await remember_volume(records, name, gated, declared if has_folders else None)
         if not stored_tasks.has_tasks(self._node):
-            return await self._remove_at_once(records, name, versions, retained)
+            done = await self._remove_at_once(records, name, versions, retained)
+            return p.RemovedResult(message=done.message)
         code = {digest: None for each in retained for digest in stored_files(each.task)}
         restoring = await records.read(RESTORING + name)
-        message = await stored_tasks.remove(self._node, name, tuple(code), params.expected)
+        removed = await stored_tasks.remove(self._node, name, tuple(code), params.expected)
         if restoring is not None:
             await records.write(restoring.key, None, expected=restoring.revision)
-        if not message:
+        if removed is None:
             raise no_program(name)
-        return DoneResult(message=message)
+        return removed
 
     async def _remove_at_once(
         self, records: StoredRecords, name: str, versions: Versions, retained: list[Program]

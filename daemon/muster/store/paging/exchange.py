@@ -11,7 +11,7 @@ from __future__ import annotations
 import contextlib
 import math
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 import trio
@@ -93,25 +93,39 @@ class PageServer:
         unwritten = self._stored.table.cache.unwritten
         pages = {name: unwritten[name] for name in names if name in unwritten}
         stored = [name for name in names if name not in pages]
-        return pages | await self._stored.read(stored, is_bulk=True)
+        pages |= await self._stored.read(stored, is_bulk=True)
+        if damaged := self._stored.damaged.intersection(names).difference(pages):
+            pages |= {name: b"" for name in self._stored.table.names if name in damaged}
+        return pages
+
+
+class Fetched(NamedTuple):
+    """`lacking`: how many pages the peer has not sent. `shares_damage`: its state has such a page,
+    so no snapshot of it can help."""
+
+    lacking: int
+    shares_damage: bool
 
 
 async def fetch_pages(
     ports: Ports, writer: PageWriter, peer: NodeId, names: Sequence[PageName]
-) -> int:
-    """Copy pages from a peer to this disk. Returns how many the peer lacks.
+) -> Fetched:
+    """Copy pages from a peer to this disk.
 
     Errors: `CONNECTION_ERRORS`, StorageError.
     """
     lacking = len(names)
     sender, receiver = trio.open_memory_channel[dict[PageName, bytes]](FETCHED_BATCHES_MAX)
     failures: list[Exception] = []
+    shares_damage = False
 
     async def fetch() -> None:
+        nonlocal shares_damage
         with sender:
             try:
                 for batch in batches(names):
                     sent = m.SENT_PAGES.decode(await ask(ports, peer, m.PagesWanted(batch)))
+                    shares_damage |= b"" in sent.values()
                     await sender.send(intact({name: sent[name] for name in batch if name in sent}))
             except CONNECTION_ERRORS as error:  # the next attempt keeps what has come so far
                 failures.append(error)
@@ -130,7 +144,7 @@ async def fetch_pages(
             nursery.cancel_scope.cancel()
     if failures:
         raise failures[0]
-    return lacking
+    return Fetched(lacking, shares_damage)
 
 
 async def ask(ports: Ports, peer: NodeId, request: m.PageRequest) -> bytes:

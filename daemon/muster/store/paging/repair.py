@@ -72,6 +72,8 @@ class Repair:
         self._hand_over = hand_over
         self._replace_state = replace_state
         self._scrub_wanted = trio.Event()
+        self._share_damage: set[NodeId] = set()
+        """The peers whose states have a damaged page of this attempt, too."""
         self.obstacle = ""
         """Why the last attempt has failed; "" once the repair makes progress again."""
         self.repairs = 0
@@ -100,6 +102,7 @@ class Repair:
             if stored.is_malformed:
                 await self._rebuild()
             stored.forget_harmless_damage()
+            self._share_damage.clear()
             wanted = set(stored.damaged)  # damage that is found meanwhile waits for the next round
             for remedy, peer in itertools.product((self._fetch, self._replace), self._peers()):
                 if wanted & stored.damaged and not stored.is_malformed:
@@ -116,7 +119,8 @@ class Repair:
     async def _fetch(self, peer: NodeId) -> None:
         stored = self._stored
         for batch in page_files.batches(sorted(stored.damaged)):
-            await fetch_pages(self._ports, self._writer, peer, batch)
+            if (await fetch_pages(self._ports, self._writer, peer, batch)).shares_damage:
+                self._share_damage.add(peer)
             written = [name for name in batch if name not in stored.damaged]
             if written:
                 self.obstacle = ""
@@ -126,8 +130,9 @@ class Repair:
                 return
 
     async def _replace(self, peer: NodeId) -> None:
-        self._hand_over()
-        await self._replace_state(peer)
+        if peer not in self._share_damage:  # or all voters would pause their logs again and again
+            self._hand_over()
+            await self._replace_state(peer)
 
     async def _rebuild(self) -> None:
         """Errors: StorageError."""

@@ -13,13 +13,13 @@ from muster.agents.stored import tasks
 from muster.agents.stored.access import AgentStore
 from muster.backups.commands import one_program
 from muster.store.commands.tally import Tally
+from muster.store.disk.backups import BackupFileHeader, write_backup
 from muster.testing import Cluster
 from muster_protocol.agents.entries import PURGE_MARKER
 from muster_protocol.agents.state import SAVED_STATES
 from muster_protocol.programs.records import ENTRIES, STATES
 from muster_protocol.store.commands import Command, Get, List
 from muster_protocol.store.registry import Registry
-from muster_protocol.store.slices import entries_of_backup
 
 pytestmark = pytest.mark.slow
 
@@ -59,10 +59,11 @@ async def restored_alone(slices, monkeypatch, tmp_path):
 
     manifest = SimpleNamespace(store=SimpleNamespace(sha256=""))
     monkeypatch.setattr(one_program.m, "read_manifest", lambda _: manifest)
-    monkeypatch.setattr(one_program, "read_store", lambda *_: Registry.restore(slices, None))
-    monkeypatch.setattr(one_program, "read_backup", lambda _: SimpleNamespace(slices=slices))
+    header = BackupFileHeader(1, "0" * 32, "", "", "", 0.0, Registry.restore(slices).revision, 0, 1)
+    store = write_backup(tmp_path / "store", header, slices, replace=True)
+    monkeypatch.setattr(one_program, "verified_store", lambda *_: store)
     context = SimpleNamespace(
-        client=SimpleNamespace(admin=SimpleNamespace(restore_states=restore_states)),
+        client=SimpleNamespace(admin=SimpleNamespace(restore_states=restore_states), server=None),
         requests=SimpleNamespace(members=lambda: SimpleNamespace(members=[])),
     )
     one_program._Restore(None, context, tmp_path).send_states("chat")
@@ -123,7 +124,6 @@ async def test_its_planned_action_is_counted_after_any_write(autojump_clock, mon
     counts = set()
     for slices in await backups_during(monkeypatch, OLD, NEW):
         tally = Tally()
-        for entry in entries_of_backup(slices):
-            tally.count(entry)
+        assert list(tally.counting(slices)) == slices
         counts.add(tally.planned["chat"])
     assert counts == {1}

@@ -30,6 +30,16 @@ def random_value(rng, depth=3):
     return values if kind == 1 else list(values.values())
 
 
+def test_an_entry_looks_the_same_whatever_its_neighbours_are():
+    rng = random.Random(2)
+    saved = encode(SavedState(0, "code", encode({})))
+    for _ in range(300):
+        entries = {"a": encode(random_value(rng, rng.randrange(3)))}
+        alone = to_line(ExportedAgent("key", saved, entries))
+        beside_bytes = to_line(ExportedAgent("key", saved, entries | {"b": encode(b"")}))
+        assert beside_bytes.startswith(alone.removesuffix("}}\n") + ",")
+
+
 def test_random_agents_return_byte_for_byte():
     rng = random.Random(1)
     for _ in range(150):

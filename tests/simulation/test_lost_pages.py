@@ -1,0 +1,175 @@
+"""A damaged page without another copy costs only its own agents, on whole simulated nodes."""
+
+import pytest
+import trio
+
+from muster.agents.handlers import stored_tasks
+from muster.agents.handlers.states import StateHandlers
+from muster.base.world import SeededEntropy
+from muster.store.disaster_recovery import read_voter, recover
+from muster.store.disk.page_files import PagesDamaged
+from muster_protocol.agents.state import IMPORTING, SAVED_STATES, SavedState
+from muster_protocol.base.wire.framing import encode
+from muster_protocol.control.states import AgentPiece, ClassParams, ImportParams
+from muster_protocol.control.store import BackupParams
+from muster_protocol.errors import Refused
+from muster_protocol.programs import records as r
+from muster_protocol.programs.agent_names import called_name
+from muster_protocol.store import commands as c
+from muster_protocol.store.registry import Registry
+from testkit.control import ME, audit_of, store_requests_of
+from testkit.node_cluster import registry_of
+from testkit.paged_cluster import AGENTS, chat_cluster, damage, use_tiny_pages, voter_of
+
+pytestmark = pytest.mark.slow
+
+VICTIM = AGENTS[3]
+SAVED = encode(SavedState(1, "one", encode({})))
+
+
+@pytest.fixture(autouse=True)
+def tiny_pages(monkeypatch):
+    use_tiny_pages(monkeypatch)
+
+
+async def prepare(chat, sim):
+    """Declare the class, and put all its pages into each voter's Raft snapshot."""
+    task = r.Task(agent=r.AgentCode(module="chat", keyed=True))
+    await chat.do(sim, c.Put(r.PROGRAMS + "chat", encode(r.Program(task=task, is_wanted=False))))
+    for agent in AGENTS:
+        await chat.do(sim, c.Put(r.STATES + agent, SAVED))
+    await trio.sleep(1.0)
+    for each in chat.cluster.up:
+        await voter_of(each).snapshots.covering(voter_of(each).applied_index)
+
+
+def lost_in(registry, chat):
+    """The agents that refuse calls. All others must be whole."""
+    stored = {entry.key: entry.value for entry in registry.capture().all_entries()}
+    lost = [a for a in AGENTS if SAVED_STATES.decode(stored[r.STATES + a]).code == IMPORTING]
+    assert all(chat.acknowledged[agent] <= stored.keys() for agent in AGENTS if agent not in lost)
+    assert VICTIM in lost
+    assert len(lost) <= 3
+    return lost
+
+
+async def backup(sim, **options):
+    stream = store_requests_of(sim).store_backup(BackupParams(**options), ME)
+    items = [item async for item in stream]
+    return Registry.restore(item.slice for item in items if item.slice), items[-1].lacks
+
+
+def handlers(sim):
+    return StateHandlers(sim.running.ports, audit_of(sim))
+
+
+@pytest.mark.parametrize("voters", [1, 3])
+async def test_a_backup_and_an_export_go_on_and_name_the_agents(
+    autojump_clock, monkeypatch, voters
+):
+    monkeypatch.setattr("muster.agents.handlers.exports.GROUP_BYTES", 1)
+    monkeypatch.setattr("muster_protocol.store.paged_table.READ_AHEAD_PAGES", 1)
+    async with chat_cluster(voters) as (chat, *nodes):
+        await prepare(chat, nodes[0])
+        for sim in nodes:
+            damage(sim, chat, VICTIM)
+        exported = {}
+
+        async def export():
+            async for piece in handlers(nodes[-1]).states_export(ClassParams(name="chat"), ME):
+                assert exported.setdefault(f"chat/1/{piece.key}", piece) is piece
+
+        with pytest.raises(Refused, match="the export lacks") as refusal:
+            await export()
+        with pytest.raises(Refused, match="damaged"):
+            await backup(nodes[0])
+        restored, lacks = await backup(nodes[0], salvage=True)
+        lost = lost_in(restored, chat)
+        assert list(exported) == [agent for agent in AGENTS if agent not in lost]
+        assert all(len(piece.entries) == 4 for piece in exported.values())
+        for text in (lacks, str(refusal.value)):
+            assert [agent for agent in AGENTS if called_name(agent) in text] == lost
+
+
+async def test_a_page_that_another_voter_has_costs_nothing(autojump_clock):
+    async with chat_cluster() as (chat, leader, follower, _):
+        await prepare(chat, leader)
+        damage(follower, chat, VICTIM)
+        pieces = handlers(follower).states_export(ClassParams(name="chat"), ME)
+        assert [len(piece.entries) async for piece in pieces] == [4] * len(AGENTS)
+        damage(leader, chat, VICTIM)
+        restored, lacks = await backup(leader, salvage=True)
+        assert not lacks
+        assert restored.paged.sum == registry_of(follower).paged.sum
+
+
+@pytest.mark.parametrize("voters", [1, 3])
+async def test_a_removal_goes_on_and_names_the_agents(autojump_clock, voters):
+    async with chat_cluster(voters) as (chat, *nodes):
+        await prepare(chat, nodes[0])
+        await chat.do(nodes[0], c.Put(r.STATES + "other", SAVED))
+        for sim in nodes:
+            damage(sim, chat, VICTIM)
+        removed = await stored_tasks.remove(nodes[-1].running.ports, "chat", ())
+        assert called_name(VICTIM) in removed.warning
+        assert not any(sim.notices("store.pages.hands.over") for sim in nodes)
+        chat.acknowledged.clear()
+        await chat.cluster.until(lambda: list(registry_of(nodes[0]).usage.programs) == ["other"])
+        await chat.fill(nodes[0], 1)
+        await chat.check_all_replicas()
+        await chat.cluster.power_off(*nodes)
+        await chat.cluster.start()
+        await chat.check_all_replicas()
+
+
+async def test_no_page_is_given_up_while_a_voter_that_may_have_it_is_down(autojump_clock):
+    async with chat_cluster() as (chat, leader, follower, intact):
+        await prepare(chat, leader)
+        await chat.cluster.power_off(intact)
+        for sim in (leader, follower):
+            damage(sim, chat, VICTIM)
+        assert "later" in (await stored_tasks.remove(leader.running.ports, "chat", ())).message
+        await chat.cluster.start(intact)
+        await trio.sleep(30.0)
+        await stored_tasks.remove(leader.running.ports, "chat", ())
+        assert not registry_of(leader).usage.programs
+        assert not any(sim.notices("store.pages.lost") for sim in chat.cluster.nodes)
+
+
+async def test_an_import_replaces_a_damaged_agent(autojump_clock, monkeypatch):
+    monkeypatch.setattr("muster.agents.stored.transfer.shard_of", lambda _: "1")
+    async with chat_cluster(1) as (chat, only):
+        await prepare(chat, only)
+        damage(only, chat, VICTIM)
+        piece = AgentPiece(key=VICTIM[-2:], saved=SAVED, entries={"new": b"\1"})
+        params = ImportParams(name="chat", pieces=[piece], replace=True)
+        with pytest.raises(Refused, match=f"{called_name(VICTIM)}.* repeat the import"):
+            await handlers(only).states_import(params, ME)
+        lost_in(registry_of(only), chat)
+        await handlers(only).states_import(params, ME)
+        (entry,) = (await chat.do(only, c.List(r.entries_of(VICTIM)))).entries
+        assert entry.value == b"\1"
+
+
+async def test_a_recovery_replays_the_log_of_the_other_agents(autojump_clock, monkeypatch):
+    async with chat_cluster() as (chat, survivor, *others):
+        await prepare(chat, survivor)
+        monkeypatch.setattr("muster.store.snapshots.Snapshots.take_if_due", lambda *_: None)
+        message = min(chat.acknowledged[VICTIM])
+        revision = (await chat.do(survivor, c.Get(message))).entry.revision
+        is_unchanged = c.Condition(message, "revision", "=", revision)
+        shared = await chat.do(survivor, c.Transaction((is_unchanged,), (c.Put("key", b"1"),)))
+        await chat.do(survivor, c.Delete(message, revision))
+        last = await chat.do(survivor, c.Put("key", b"2", shared.revision))
+        await chat.do(survivor, c.Put("key", b"3", last.revision))
+        await chat.cluster.power_off(*others)
+        await chat.cluster.stop(survivor)
+        damage(survivor, chat, VICTIM)
+        files = survivor.host.disk.mount()
+        with pytest.raises(PagesDamaged):
+            read_voter(files)
+        stored = read_voter(files, salvages=True)
+        recover(files, stored, SeededEntropy("recovery"), wall=1.8e9)
+        await chat.cluster.start(survivor)
+        assert (await chat.do(survivor, c.Get("key"))).entry.value == b"3"
+        assert lost_in(registry_of(survivor), chat) == stored.loss.agents
