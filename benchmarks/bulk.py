@@ -42,7 +42,7 @@ from testkit.releases import environment
 LAST_RELEASE: Final = "0.6.0"
 MUSTER: Final = Path(sys.executable).with_name("muster")
 TIMEOUT_S: Final = 1800.0
-ETCD_HOST: Final = "127.0.189.1"
+ETCD_HOST: Final = "127.0.188.9"
 
 
 def seconds(work: Callable[[], object]) -> float:
@@ -235,7 +235,7 @@ def beside_release(top: Path, args: argparse.Namespace) -> None:
     with contextlib.ExitStack() as stack:
         release = stack.enter_context(compiled_release(LAST_RELEASE))
         sides = {
-            "muster": stack.enter_context(filled(top / "muster", "127.0.188", chats)),
+            "muster": stack.enter_context(filled(top / "muster", "127.0.190", chats)),
             LAST_RELEASE: stack.enter_context(filled(top / "old", "127.0.189", chats, release)),
         }
         for side in sides.values():
@@ -259,7 +259,7 @@ def beside_release(top: Path, args: argparse.Namespace) -> None:
 def large(top: Path, args: argparse.Namespace) -> None:
     chats = Conversations(round(60_000 * args.scale), 250)
     key = max(chats.counts)
-    with filled(top, "127.0.188", chats) as side:
+    with filled(top, "127.0.191", chats) as side:
         side.back_up()
         (store,) = side.backups.glob("*/store")
         side.muster("start", "chat")

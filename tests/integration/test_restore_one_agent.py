@@ -78,8 +78,6 @@ def test_an_agent_returns_after_a_mistake_and_after_damage(tmp_path_factory, tmp
         (store,) = backups.glob("*/store")
         run(node, "store", "restore", store, "--yes", "--config", node.config_path)
         damage(node, saved["user7"]["entries"]["000050"].encode())
-        inspected = run(node, "raft", "recover", "--inspect", "--config", node.config_path)
-        assert "chat/user7" in inspected.stderr
         start(cluster)
         assert "chat/user7" in run(node, "backup", backups, code=1).stderr
         assert "chat/user7" in run(node, "store", "backup", tmp_path / "store", code=1).stderr
@@ -95,3 +93,14 @@ def test_an_agent_returns_after_a_mistake_and_after_damage(tmp_path_factory, tmp
         assert "chat/user7" in run(node, "rm", "chat").stderr
         run(node, "restore", backups, "--only", "chat")
         assert agents_in(run(node, "state", "export", "chat")) == saved
+
+        node.stop()
+        run(node, "store", "restore", store, "--yes", "--config", node.config_path)
+        recover = ("raft", "recover", "--config", node.config_path)
+        survey = json.loads(run(node, *recover, "--inspect", "--json").stdout)
+        confirmed = ("--yes", "--as-of", f"{survey['last_term']}/{survey['last_index']}")
+        assert "the quorum is not lost" in run(node, *recover, *confirmed, code=8).stderr
+        damage(node, saved["user7"]["entries"]["000050"].encode())
+        assert "chat/user7" in run(node, *recover, *confirmed).stderr
+        start(cluster)
+        assert agents_in(run(node, "state", "export", "chat", code=1)) == left

@@ -13,7 +13,7 @@ from muster_protocol.store import insertions
 from muster_protocol.store.losses import LAST_LOSS, LOSSES
 from muster_protocol.store.pages import NotLoaded, has_its_sum, spans_of
 from muster_protocol.store.registry import Registry
-from muster_protocol.store.usage import entry_size, has_plans
+from muster_protocol.store.usage import entry_size, has_plans, is_of_one_program
 from muster_protocol.store.versions import NEWEST
 
 AGENTS = ["queue", "chat/1/ü", *(f"chat/{shard}/{key}" for shard in (1, 10) for key in "abcde")]
@@ -114,7 +114,11 @@ def change_model(model, operation, result):
         prefixes = getattr(operation, "prefixes", None) or [operation.prefix]
         keys = {key: None for prefix in prefixes for key in sorted(model) if key.startswith(prefix)}
         doomed = list(keys)[: getattr(operation, "limit", c.PURGE_KEYS_MAX)]
-        assert (result.keys, result.more) == (len(doomed), len(keys) > len(doomed))
+        more = len(keys) > len(doomed)
+        own = next((p for p in prefixes if any(key.startswith(p) for key in keys)), "")
+        if isinstance(operation, c.Purge) and is_of_one_program(own):
+            doomed = max(doomed, [key for key in keys if key.startswith(own)], key=len)
+        assert (result.keys, result.more) == (len(doomed), more)
     for key in [*doomed, *(change.key for change in changes)]:
         model.pop(key, None)
     model.update((each.key, each.value) for each in changes if isinstance(each, c.Put))

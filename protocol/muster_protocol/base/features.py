@@ -121,6 +121,7 @@ URL_PARTS = Feature("the parts of a database's URL as separate secrets", 8)
 DATABASE_PROXIES = Feature("`muster postgres create --proxy`", 8, 8)
 BULK_RESTORES = Feature("`muster restore --only` sends large batches", control_minor=8)
 LIVE_IMPORTS = Feature("`muster state import --replace` into a running class", 8)
+WHOLE_PURGES = Feature("a removal does not read the last 32 MiB of a class's entries", 8)
 SALVAGE = Feature("backups and `muster rm` go on without a damaged page", 8, control_minor=8)
 
 STOP_REQUESTS = Feature("asking the leader whether a node may stop", peer_version=1)

@@ -84,6 +84,8 @@ NOTICES: Final = _by_source(
          "error", "a page in {path} is missing, or does not match its checksum"),
     Rule("store.pages.repaired", "state.repaired", "this node has all data of agents again",
          "warning", "it has repaired {path}"),
+    Rule("store.pages.lost", "state.lost", "damaged data of agents was given up",
+         "error", "for a change of {program}: {reason}"),
     Rule("store.pages.hands.over", "state.stalled", "this node hands leadership over",
          "warning", "its database with the agents' data is slow or damaged"),
     Rule("raft.entry.skipped", "entry.skipped", "this node could not apply an entry of the log",

@@ -6,6 +6,7 @@ import bisect
 from collections.abc import Sequence
 from typing import Final
 
+from muster_protocol.base import features
 from muster_protocol.store import commands
 from muster_protocol.store.capacity import Change
 from muster_protocol.store.tables import Tables, end_of
@@ -69,10 +70,10 @@ def _disjoint_ranges(operation: commands.BulkTransaction) -> list[tuple[str, str
     return ranges
 
 
-def purge(tables: Tables, prefixes: Sequence[str]) -> tuple[int, bool]:
+def purge(tables: Tables, prefixes: Sequence[str], version: int) -> tuple[int, bool]:
     """Delete the first keys with these prefixes. Returns their number, and whether more are left.
     Errors: NotLoaded, before anything is deleted."""
-    if span := _large_range(tables, prefixes):
+    if span := _large_range(tables, prefixes, version):
         deleted, _ = tables.paged.measure(*span)
         tables.delete_entries(*span)
         return deleted, True
@@ -85,20 +86,23 @@ def purge(tables: Tables, prefixes: Sequence[str]) -> tuple[int, bool]:
     return sum(map(len, by_prefix.values())), more
 
 
-def rehearse_purge(tables: Tables, prefixes: Sequence[str]) -> None:
+def rehearse_purge(tables: Tables, prefixes: Sequence[str], version: int) -> None:
     """Read all that a purge would read. Errors: NotLoaded."""
-    if span := _large_range(tables, prefixes):
+    if span := _large_range(tables, prefixes, version):
         tables.paged.measure(*span)
     else:
         _first_keys(tables, prefixes)
 
 
-def _large_range(tables: Tables, prefixes: Sequence[str]) -> tuple[str, str] | None:
+def _large_range(tables: Tables, prefixes: Sequence[str], version: int) -> tuple[str, str] | None:
     """The next range to drop, if many entries of one program come next. Errors: NotLoaded."""
     prefix = next((each for each in prefixes if any(tables.scan(each, end_of(each)))), "")
     if not is_of_one_program(prefix):
         return None
     end = tables.paged.key_after(prefix, end_of(prefix), size=commands.PURGE_RANGE_BYTES)
+    if end is None and features.WHOLE_PURGES.in_cluster(version):
+        keys, _ = tables.paged.measure(prefix, end_of(prefix))
+        end = end_of(prefix) if keys > commands.PURGE_KEYS_MAX else None
     return None if end is None else (prefix, end)
 
 

@@ -400,7 +400,7 @@ class PagedTable:
         start = end_of_part(0)
         page.entries = dict(zip(keys[:start], entries, strict=False))
         page.size = sizes_before[start]
-        page.unhashed = dict(zip(keys[start:], entries[start:], strict=True)) | page.unhashed
+        page.unhashed = {**dict(zip(keys[start:], entries[start:], strict=True)), **page.unhashed}
         while start < len(keys):
             position += 1
             self._firsts.insert(position, keys[start])

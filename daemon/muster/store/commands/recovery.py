@@ -240,7 +240,7 @@ def _recover(args: argparse.Namespace, others: list[Survey], context: Context) -
         ranking = ranked(mine, others)
         if not args.yes:
             context.terminal.draw(views.ranking(_ranking_result(ranking)))
-        reason = why_not(ranking, mine, args.as_of)
+        reason = why_not(ranking, mine, args.as_of, is_damaged=bool(stored.loss))
         if reason:
             context.terminal.error(f"{reason[0]}; nothing changed", reason[1])
             return Exit.CONFLICT
@@ -290,9 +290,13 @@ def warn_of_clock(first_revision: int, context: Context, *, wall: float) -> None
         context.terminal.note(f"warning: {warning}")
 
 
-def why_not(ranking: SurvivorRanking, mine: Survey, wanted: AsOf | None) -> tuple[str, str] | None:
-    """The reason why this node must not be recovered, and advice; None if it may be recovered."""
-    if ranking.has_quorum:
+def why_not(
+    ranking: SurvivorRanking, mine: Survey, wanted: AsOf | None, *, is_damaged: bool = False
+) -> tuple[str, str] | None:
+    """The reason why this node must not be recovered, and advice; None if it may be recovered.
+    The only voter of a cluster may be if it `is_damaged`: it cannot apply a log that needs a lost
+    page."""
+    if ranking.has_quorum and not (is_damaged and ranking.voters == 1):
         here = f"{ranking.surviving} of {ranking.voters} voters survive"
         return (f"{here}, which is a majority: the quorum is not lost", "start their daemons")
     if ranking.best.rank > mine.rank:
