@@ -172,7 +172,9 @@ class Requests:
         only: Sequence[str] = (),
     ) -> DoneResult:
         """Give a user or a group a role on all hosts. `only` limits it to name patterns."""
-        return self._client.call("access.grant", name=name, role=role, kind=kind, only=list(only))
+        return self._client.call(
+            "access.grant", name=name, role=role, kind=kind, only=list(only)
+        )
 
     def revoke(
         self,
@@ -184,7 +186,9 @@ class Requests:
     ) -> DoneResult:
         """Revoke the grants of a user or a group: all, or those with `role` or a pattern of
         `only`."""
-        return self._client.call("access.revoke", name=name, kind=kind, role=role, only=list(only))
+        return self._client.call(
+            "access.revoke", name=name, kind=kind, role=role, only=list(only)
+        )
 
     def create_token(
         self,
@@ -267,7 +271,9 @@ class Requests:
         """Retain a snapshot of a program's btrfs volume as it is now."""
         return self._client.call("volumes.retain", name=name)
 
-    def snapshot_files(self, name: str, snapshot: str, path: str) -> Iterator[SnapshotFilesItem]:
+    def snapshot_files(
+        self, name: str, snapshot: str, path: str
+    ) -> Iterator[SnapshotFilesItem]:
         """Iterate over the entries of a directory in a retained snapshot. No link is followed."""
         return self._client._items("volumes.files", name=name, snapshot=snapshot, path=path)
 
@@ -357,7 +363,9 @@ class Requests:
     ) -> HistoryResult:
         """Return up to `points` values of each of these vital signs on each host, over the past
         `last_s` seconds."""
-        return self._client.call("health.history", signs=list(signs), last_s=last_s, points=points)
+        return self._client.call(
+            "health.history", signs=list(signs), last_s=last_s, points=points
+        )
 
     def performance(self) -> PerformanceResult:
         """Report how fast the cluster is, and what would make it faster."""
