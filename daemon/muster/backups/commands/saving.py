@@ -141,7 +141,12 @@ def _save(context: Context, stage: Path, timeout_s: float | None) -> m.Manifest:
         revision=header.revision,
         hosts=sorted(set(hosts)),
         contents=contents,
-        store=_part(stage / m.STORE, header.node, header.wall),
+        store=m.Part(
+            bytes=store.backup.size_bytes,
+            sha256=store.file_sha256,
+            node=header.node,
+            wall=header.wall,
+        ),
         shared=shared,
         shared_keys=shared_keys,
         volumes=volumes,

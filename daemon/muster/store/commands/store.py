@@ -179,6 +179,7 @@ class SavedStore(NamedTuple):
     damaged pages have cost."""
 
     backup: Backup
+    file_sha256: str
     records: Registry
     contents: Contents
     lacks: str
@@ -236,8 +237,8 @@ def _write(items: Iterator[BackupItem], path: Path, replace: bool) -> SavedStore
         raise Interrupted(ENDED)
 
     tally = Tally()
-    backup = write_backup(path, header, tally.counting(slices()), replace=replace)
-    return SavedStore(backup, *outline_of(backup, tally), lacks)
+    backup, file_sha256 = write_backup(path, header, tally.counting(slices()), replace=replace)
+    return SavedStore(backup, file_sha256, *outline_of(backup, tally), lacks)
 
 
 def _described(path: Path, backup: Backup, contents: Contents) -> BackupResult:

@@ -11,10 +11,12 @@ values, and the last replies to clients' sessions. It holds no log, votes, ident
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import hashlib
 import os
 from collections.abc import Generator, Iterable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Annotated, BinaryIO, Final
 
@@ -35,6 +37,11 @@ END: Final = 0x52
 BACKUP_BYTES_MAX: Final = 4 * STORE_LIMIT_BYTES_MAX
 """Far larger than any store. It keeps `read_backup` from reading some other huge file."""
 
+PENDING_SLICES_MAX: Final = 16
+
+FLUSH_BYTES: Final = 8 * 1024 * 1024
+"""After so much, the kernel is asked to write the file and drop it from its cache. The final sync
+is then short, and a large backup displaces no pages of the store."""
 
 WALL_MAX_S: Final = 253_402_300_800
 """The year 10,000, which Python's calendars cannot represent."""
@@ -80,8 +87,8 @@ _ENDS: Decoder[BackupFileEnd] = Decoder(BackupFileEnd)
 
 def write_backup(
     path: Path, header: BackupFileHeader, slices: Iterable[bytes], *, replace: bool
-) -> Backup:
-    """Write a backup with mode 0600. Blocks.
+) -> tuple[Backup, str]:
+    """Write a backup with mode 0600. Returns also the SHA-256 of the whole file. Blocks.
 
     Errors: LocalError if the file exists and `replace` is False; OSError. A failure leaves no file
     behind.
@@ -92,16 +99,45 @@ def write_backup(
     if path.exists() and not replace:
         raise LocalError(f"{path} exists: use --force to replace it")
     with replacing(path) as file:
-        digest = hashlib.sha256()
-        offsets = []
-        file.write(encode_record(HEADER, encode(header)))
-        for part in slices:
-            digest.update(part)
-            offsets.append(file.tell())
-            file.write(encode_record(SLICE, part))
-        file.write(encode_record(END, encode(BackupFileEnd(len(offsets), digest.digest()))))
-        written = _Slices(path, digest.digest())
-        return Backup(header, written, digest.hexdigest(), file.tell(), path, offsets)
+        writer = _Writer(file)
+        writer.add(HEADER, encode(header))
+        with ThreadPoolExecutor(1) as pool:  # hashing and writing leave the interpreter to `slices`
+            pending = collections.deque[Future[None]]()
+            for part in slices:
+                pending.append(pool.submit(writer.add, SLICE, part))
+                if len(pending) > PENDING_SLICES_MAX:
+                    pending.popleft().result()
+            for each in pending:
+                each.result()
+        digest = writer.of_slices.digest()
+        writer.add(END, encode(BackupFileEnd(len(writer.offsets), digest)))
+        written = Backup(
+            header, _Slices(path, digest), digest.hex(), file.tell(), path, writer.offsets
+        )
+        return written, writer.of_file.hexdigest()
+
+
+class _Writer:
+    """Writes records, and hashes them on their way."""
+
+    def __init__(self, file: BinaryIO) -> None:
+        self._file = file
+        self._flushed_bytes = 0
+        self.offsets: list[int] = []
+        self.of_slices = hashlib.sha256()
+        self.of_file = hashlib.sha256()
+
+    def add(self, kind: int, payload: bytes) -> None:
+        offset = self._file.tell()
+        if kind == SLICE:
+            self.of_slices.update(payload)
+            self.offsets.append(offset)
+        record = encode_record(kind, payload)
+        self.of_file.update(record)
+        self._file.write(record)
+        if offset - self._flushed_bytes >= FLUSH_BYTES:
+            os.posix_fadvise(self._file.fileno(), 0, offset, os.POSIX_FADV_DONTNEED)
+            self._flushed_bytes = offset
 
 
 def read_backup(path: Path) -> Backup:

@@ -60,7 +60,7 @@ async def restored_alone(slices, monkeypatch, tmp_path):
     manifest = SimpleNamespace(store=SimpleNamespace(sha256=""))
     monkeypatch.setattr(one_program.m, "read_manifest", lambda _: manifest)
     header = BackupFileHeader(1, "0" * 32, "", "", "", 0.0, Registry.restore(slices).revision, 0, 1)
-    store = write_backup(tmp_path / "store", header, slices, replace=True)
+    store, _ = write_backup(tmp_path / "store", header, slices, replace=True)
     monkeypatch.setattr(one_program, "verified_store", lambda *_: store)
     context = SimpleNamespace(
         client=SimpleNamespace(admin=SimpleNamespace(restore_states=restore_states), server=None),

@@ -1,5 +1,6 @@
 """A backup is searched by key, and gives the agents that a plain dictionary has."""
 
+import hashlib
 import random
 
 import pytest
@@ -31,8 +32,9 @@ def written(path, values):
     for number, put in enumerate(values.items()):
         registry.apply(Command("a" * 32, number + 1, 0, 0.0, Put(*put)))
     header = BackupFileHeader(1, "0" * 32, "", "", "", 0.0, registry.revision, 0, 1)
-    backup = write_backup(path, header, registry.capture().slices(), replace=False)
+    backup, sha256 = write_backup(path, header, registry.capture().slices(), replace=False)
     assert backup == read_backup(path)
+    assert sha256 == hashlib.sha256(path.read_bytes()).hexdigest()
     return backup
 
 
