@@ -10,13 +10,13 @@ from functools import partial
 from pathlib import Path
 from typing import IO, TYPE_CHECKING
 
-from muster.backups.commands import manifest as m
 from muster.blobs.writeback import STEP_BYTES
 from muster.client._durable import DurableBlobs
 from muster.client.errors import Unsupported
 from muster.control.cli.failover import repeated
 from muster.scheduler.commands.archive_files import replacing
 from muster.scheduler.commands.uploads import Upload, progress_bar, send_again
+from muster.store.commands import manifest as m
 from muster_protocol.errors import LocalError, MusterError
 from muster_protocol.programs.artifacts import named_digests
 from muster_protocol.programs.history import DECLARATIONS

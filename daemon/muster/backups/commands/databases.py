@@ -15,12 +15,13 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from muster.backups.commands import manifest as m
 from muster.postgres.commands import servers
 from muster.scheduler.commands.archive_files import replacing
+from muster.store.commands import manifest as m
 from muster.store.commands.contents import programs_of
 from muster_protocol.control.postgres import PatroniValue
 from muster_protocol.errors import MusterError
+from muster_protocol.programs.postgres import archives
 from muster_protocol.programs.postgres.declaration import is_database
 from muster_protocol.programs.postgres.generations import CONFIG_KEY, patroni_key
 from muster_protocol.scheduler.stored import items

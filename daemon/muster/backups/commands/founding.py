@@ -5,12 +5,12 @@ from __future__ import annotations
 import time
 from pathlib import Path
 
-from muster.backups.commands import manifest as m
 from muster.base.files import Files, write_atomically
 from muster.base.identity import load_or_create
 from muster.base.world import SystemEntropy
 from muster.control.cli.context import Context
 from muster.shared import disk
+from muster.store.commands import manifest as m
 from muster.store.commands.recovery import warn_of_clock
 from muster.store.disaster_recovery import read_voter, restore
 from muster.store.disk.backups import Backup

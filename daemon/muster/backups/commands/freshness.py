@@ -6,8 +6,8 @@ from pathlib import Path
 from shlex import quote
 from typing import Final
 
-from muster.backups.commands.manifest import newest_in, read_manifest
 from muster.health.doctor.findings import Finding, ok, skip, warn
+from muster.store.commands.manifest import newest_in, read_manifest
 from muster_protocol.errors import LocalError, StorageCorrupt
 from muster_protocol.units import rounded_duration
 

@@ -15,7 +15,6 @@ import msgspec
 from msgspec.structs import replace
 
 from muster.backups.commands import databases
-from muster.backups.commands import manifest as m
 from muster.backups.commands.blobs import upload_of
 from muster.backups.commands.open_rollouts import open_rollouts
 from muster.backups.commands.restore_programs import check_options
@@ -29,6 +28,7 @@ from muster.scheduler.commands.data_transfer import REPLY_TIMEOUT_S, send_archiv
 from muster.scheduler.commands.uploads import uploaded
 from muster.scheduler.commands.volume_status import larger_images
 from muster.scheduler.commands.waiting import NotDone, until_hosts_started
+from muster.store.commands import manifest as m
 from muster.store.commands.contents import Contents, listed, programs_of
 from muster.store.disaster_recovery import state_of
 from muster.store.disk.backup_index import BackupIndex

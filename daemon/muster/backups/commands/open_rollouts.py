@@ -21,8 +21,8 @@ from muster_protocol.programs.workloads import is_agent
 from muster_protocol.scheduler.stored import StoredReader
 
 if TYPE_CHECKING:
-    from muster.backups.commands.manifest import Manifest
     from muster.control.cli.context import Context
+    from muster.store.commands.manifest import Manifest
     from muster_protocol.programs.records import Allocation, Program
     from muster_protocol.programs.rollouts import Rollout
     from muster_protocol.store.registry import Registry

@@ -16,7 +16,6 @@ import msgspec
 from msgspec.structs import replace
 
 from muster.backups.commands import blobs, databases
-from muster.backups.commands import manifest as m
 from muster.backups.commands.open_rollouts import OpenRollout, open_rollouts
 from muster.backups.commands.saving import read_store
 from muster.client.errors import RequestError
@@ -25,6 +24,7 @@ from muster.control.cli.context import Context, Exit
 from muster.postgres.commands import servers
 from muster.scheduler.commands import program_views, waiting
 from muster.scheduler.commands.data_transfer import REPLY_TIMEOUT_S, send_archive
+from muster.store.commands import manifest as m
 from muster.store.commands.contents import listed, programs_of
 from muster_protocol.errors import LocalError, UsageError
 from muster_protocol.programs.declare import renamed

@@ -7,11 +7,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from muster.agents.commands.classes import print_export
-from muster.backups.commands import manifest as m
 from muster.backups.commands.saving import verified_store
 from muster.client.errors import Conflict, NotFound
 from muster.control.cli import render
 from muster.control.cli.context import Context
+from muster.store.commands import manifest as m
 from muster.store.commands.contents import listed, programs_of
 from muster.store.disaster_recovery import state_of
 from muster.store.disk.backup_index import BackupIndex

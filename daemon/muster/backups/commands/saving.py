@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from muster.backups.commands import blobs, databases
-from muster.backups.commands import manifest as m
 from muster.backups.commands.open_rollouts import predates_trial
 from muster.client._durable import DurableBlobs
 from muster.control.cli import render
@@ -25,6 +24,7 @@ from muster.control.cli.render import Block, Styled, Table
 from muster.scheduler.commands.archive_files import replacing
 from muster.scheduler.commands.data_transfer import export
 from muster.shared.disk import decode_replica
+from muster.store.commands import manifest as m
 from muster.store.commands.contents import counted, listed, outline_of, programs_of
 from muster.store.commands.store import save_store
 from muster.store.disaster_recovery import state_of

@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from muster.backups.commands import manifest as m
 from muster.backups.commands.founding import found_cluster, read_shared, restored_cluster
 from muster.backups.commands.one_program import restore_one
 from muster.backups.commands.restore_programs import restore_programs
@@ -35,6 +34,7 @@ from muster.control.cli.parser import Misused
 from muster.node.commands.setting_up import NewNode
 from muster.node.commands.worker_options import Allowed, allowed_by, as_options
 from muster.scheduler.commands.table_text import entries
+from muster.store.commands import manifest as m
 from muster.store.commands.contents import counted, listed, programs_of
 from muster.store.commands.recovery import opened_state
 from muster.store.commands.store import present_cluster

@@ -7,8 +7,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from muster.backups.commands import manifest as m
 from muster.backups.commands.freshness import check_backup
+from muster.store.commands import manifest as m
 from muster.store.commands.contents import Contents
 from muster_protocol.errors import LocalError, StorageCorrupt
 
