@@ -41,7 +41,12 @@ AS_POSTGRES = ("unshare", "--map-user=postgres", "--map-group=postgres")
 
 @pytest.fixture
 def hosts(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[LocalCluster]:
-    count = getattr(request, "param", 3)
+    with database_hosts(tmp_path, getattr(request, "param", 3)) as cluster:
+        yield cluster
+
+
+@contextlib.contextmanager
+def database_hosts(tmp_path: Path, count: int) -> Iterator[LocalCluster]:
     settings = {"worker": {"users": ["postgres"]}}
     with lan(f"pg{os.getpid()}", count) as net, nodes_on(net, tmp_path, settings) as cluster:
         for node in cluster.nodes:

@@ -18,6 +18,7 @@ from muster_protocol.control.bases import (
     Result,
 )
 from muster_protocol.control.programs import SecretName
+from muster_protocol.programs.postgres.archives import Archive, Repository, Span
 from muster_protocol.programs.postgres.generations import Database, Report, Source
 from muster_protocol.programs.records import ProgramName
 from muster_protocol.types import UInt
@@ -55,6 +56,22 @@ class ServerRow(Result, frozen=True, kw_only=True):
     note: str = ""
 
 
+class ArchiveRow(Result, frozen=True, kw_only=True):
+    """A database's archive. `restorable`: the times that it can restore, or None while they are
+    unknown. `backup_at`: the end of the newest base backup, or 0. `request`: the command that the
+    primary follows. `is_request_done`: that has got its backup. `error`: why it has none."""
+
+    repository: str
+    keep_days: int
+    interval_s: int
+    restorable: list[Span] | None
+    backup_at: float
+    is_backing_up: bool
+    request: str
+    is_request_done: bool
+    error: str
+
+
 class DatabaseRow(Result, frozen=True, kw_only=True):
     """One database. `primary`: its host, or "". `is_writable`: it has a synchronous standby, too.
     `needs_recovery`: it is not decided with which data it goes on. `is_restoring`: it waits for
@@ -77,6 +94,7 @@ class DatabaseRow(Result, frozen=True, kw_only=True):
     sets_passwords: bool = False
     proxy_url: str = ""
     cut_off_proxies: list[str] = []
+    archive: ArchiveRow | None = None
 
 
 class DatabasesResult(Result, frozen=True, kw_only=True):
@@ -130,6 +148,22 @@ class FoundParams(DatabaseParams, frozen=True, kw_only=True):
 
     node: str
     source: Source = ""
+
+
+class ArchiveParams(DatabaseParams, frozen=True, kw_only=True):
+    """Store the archive's options, and its `repository` unless that is None. `is_on`: PostgreSQL
+    pushes its WAL there. Without an `archive`, the stored one is no longer wanted."""
+
+    archive: Archive | None = None
+    repository: Repository | None = None
+    is_on: bool = False
+
+
+class RepositoryResult(Result, frozen=True, kw_only=True):
+    """With its secrets. Each is None if the database has never had one."""
+
+    repository: Repository | None
+    archive: Archive | None
 
 
 class ServerReportParams(DatabaseParams, frozen=True, kw_only=True):
@@ -221,12 +255,14 @@ POSTGRES_METHODS: Final[Mapping[str, Method]] = {
     "postgres.give": Method("idempotent", DEPLOY_ALL, GiveParams, DoneResult),
     "postgres.await-backup": Method("idempotent", ADMIN, AwaitBackupParams, DoneResult),
     "postgres.found": Method("command", ADMIN, FoundParams, DoneResult),
-    # The daemon answers these only for the database's own tokens, and the last two for `admin`.
+    "postgres.archive": Method("idempotent", ADMIN, ArchiveParams, DoneResult),
+    # The daemon answers these only for the database's own tokens, and the last three for `admin`.
     "patroni.report": Method("idempotent", VIEW_NAME, ServerReportParams, ServerOrdersResult),
     "patroni.confirm": Method("idempotent", VIEW_NAME, ServerConfirmParams, DoneResult),
     "patroni.secrets": Method("idempotent", VIEW_NAME, DatabaseParams, ServerSecretsResult),
     "patroni.entry": Method("idempotent", VIEW_NAME, EntryReportParams, EntryOrdersResult),
     "patroni.tunnel": Method("idempotent", VIEW_NAME, DatabaseParams, ServerSecretsResult),
+    "patroni.repository": Method("read", VIEW_NAME, DatabaseParams, RepositoryResult),
     "patroni.keys": Method("read", VIEW_NAME, PatroniKeysParams, PatroniKeysResult),
     "patroni.write": Method("command", VIEW_NAME, PatroniWriteParams, PatroniWrittenResult),
 }

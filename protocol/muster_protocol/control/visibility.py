@@ -35,7 +35,7 @@ PROGRAM_PROBLEMS: Final = (
     *("program", "data", "rollout", "moved", "target", "image", "quota"),
     *("route", "certificate", "blobs", "database", "standby", "patroni"),
     *("database-port", "database-disk", "database-archive", "database-clients"),
-    "database-password",
+    *("database-password", "database-proxy", "database-gap", "database-backup"),
 )
 """The keys of these problems name a program after their colon."""
 

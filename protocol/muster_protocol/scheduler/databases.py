@@ -16,6 +16,7 @@ from muster_protocol.programs.postgres.servers import (
     why_needed,
 )
 from muster_protocol.programs.reasons import Plain, Reason
+from muster_protocol.scheduler.database_archives import archive_findings
 from muster_protocol.scheduler.entries import clients_of
 from muster_protocol.types import NodeId, Severity
 
@@ -222,9 +223,6 @@ def _of_servers(name: str, reports: Mapping[str, Report]) -> Iterator[Finding]:
     if any(each.is_paused for each in reports.values()):
         text = f"{subject} does not fail over, because Patroni is paused"
         yield "patroni", Severity.WARNING, text, f"muster postgres ctl {name} resume"
-    if primary and reports[primary].is_archive_late:
-        text = f"{subject} fills its disk with WAL that is not archived"
-        yield "database-archive", Severity.WARNING, text, f"muster logs {name}"
     if low := sorted(host for host, each in reports.items() if each.is_disk_low):
         text = f"the disk of {subject} is almost full on {', '.join(low)}"
         fix = "free space, but never delete files in pg_wal"
@@ -288,6 +286,8 @@ def findings(overview: Overview, name: str, names: Names) -> Iterator[Finding]:
         text = f"{subject} has not set the new password of {users}, so the old one is still valid"
         yield "database-password", Severity.WARNING, text, logs
     yield from _of_servers(name, reports)
+    for kind, text, fix in archive_findings(name, database.wanted_archive, reports):
+        yield kind, Severity.WARNING, text, fix
 
 
 def _drained(overview: Overview, names: Names) -> list[str]:

@@ -83,11 +83,14 @@ def await_backup(context: Context, state: Registry, name: str, *, holds_programs
 
 
 def _without_archiving(config: bytes) -> bytes:
-    """Patroni's changed key; empty if it archives no WAL. A restored database takes a timeline that
-    its archive may have already, and a rehearsal would write to the archive of the live one."""
+    """Patroni's changed key; empty unless an operator's command archives the WAL. A restored
+    database takes a timeline that its archive may have already, and a rehearsal would write to
+    the archive of the live one."""
     settings = json.loads(msgspec.json.decode(config, type=PatroniValue).value)
-    parameters = (settings.get("postgresql") or {}).get("parameters") or {}
-    if parameters.get("archive_mode") in (None, False, "off"):
+    parameters = archives.parameters_of(settings)
+    is_idle = archives.IDLE.items() <= parameters.items() and "archive_library" not in parameters
+    is_managed = is_idle or archives.is_archiving(settings)  # the next generation begins idle
+    if is_managed or parameters.get("archive_mode") in (None, False, "off"):
         return b""
     parameters["archive_mode"] = "off"
     return msgspec.json.encode(PatroniValue(json.dumps(settings)))

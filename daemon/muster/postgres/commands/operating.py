@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import time
 
 from muster.control.cli.context import Context, Exit
 from muster.control.cli.render import Block, Styled, Table
@@ -10,7 +11,8 @@ from muster.postgres.commands import servers
 from muster.postgres.server.gate import WITHDRAWN
 from muster.scheduler.commands import exec as exec_command
 from muster.scheduler.commands.waiting import NotDone
-from muster_protocol.control.postgres import DatabaseRow, DatabasesResult
+from muster_protocol.control.postgres import ArchiveRow, DatabaseRow, DatabasesResult
+from muster_protocol.programs.postgres.archives import Span
 
 
 def status(args: argparse.Namespace, context: Context) -> int:
@@ -46,10 +48,33 @@ def _view(result: DatabasesResult) -> list[Block]:
         blocks += [
             Styled(title, "good" if _is_usable(row) else "bad"),
             Table(["HOST", "ROLE", "REPLICATION", "TIMELINE", "NOTE"], cells),
+            *(_archive_lines(row.archive) if row.archive else ()),
             *(line for text, fix in row.problems.items() for line in (text, f"  next: {fix}")),
             *([row.proxy_url, f"with --direct: {row.url}"] if row.proxy_url else [row.url]),
         ]
     return blocks or ["there is no database: muster postgres create NAME makes one"]
+
+
+def _archive_lines(archive: ArchiveRow) -> list[str]:
+    schedule = f"a base backup every {archive.interval_s / 3_600:.3g} h"
+    lines = [f"archive: {archive.repository or '?'}, kept for {archive.keep_days} d, {schedule}"]
+    if archive.restorable:
+        lines += (f"  restorable: {span_text(each)}" for each in archive.restorable)
+    else:
+        lines.append(f"  restorable: {'unknown' if archive.restorable is None else 'nothing yet'}")
+    if archive.backup_at or archive.is_backing_up:
+        newest = "under way" if archive.is_backing_up else zoned_time(archive.backup_at)
+        lines.append(f"  newest base backup: {newest}")
+    return lines
+
+
+def span_text(span: Span) -> str:
+    return f"{zoned_time(span.since)} to {'now' if span.until is None else zoned_time(span.until)}"
+
+
+def zoned_time(wall: float) -> str:
+    """In the local zone, and in a form that `--at` reads. A zone's name could be ambiguous."""
+    return time.strftime("%Y-%m-%d %H:%M:%S %z", time.localtime(wall))
 
 
 def attach(args: argparse.Namespace, context: Context) -> int:

@@ -5,9 +5,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from muster.control.cli.context import Command, Context
-from muster.control.cli.parser import Parser, Verbs, count
+from muster.control.cli.parser import Parser, Verbs, count, seconds
+from muster.health.commands.moments import moment
 from muster.scheduler.commands.option_values import names, port_number
 from muster_protocol.errors import UsageError
+from muster_protocol.programs.postgres.archives import DAY_S, KEEP_DAYS_MAX
 
 if TYPE_CHECKING:
     import argparse
@@ -16,6 +18,8 @@ EXAMPLES = """
 muster postgres create db --proxy        # three servers under Patroni, behind one URL
 muster postgres add db shop --for web    # web gets the secret database-url
 muster postgres load db shop shop.dump   # all of a dump, or nothing
+muster postgres archive db --to s3://backups/muster
+muster postgres restore db shop --at 14:02 --as shop_then
 muster postgres status
 muster postgres psql db -- shop
 muster postgres ctl db -- edit-config --pg work_mem=16MB --force
@@ -25,6 +29,8 @@ HELP = """
 A database is a program: muster logs, restart, stop, rm and export work with its name, and muster
 backup contains it. For a guide, see docs/programs/postgresql.md.
 """
+
+KEYS = "The keys of a bucket come from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY."
 
 
 def _arguments(parser: Parser) -> None:
@@ -43,6 +49,10 @@ def _arguments(parser: Parser) -> None:
     load.add_argument(
         "file", metavar="FILE", help="plain, custom or tar, also compressed; -: stdin"
     )
+    _archive_arguments(
+        verb("archive", "keep base backups and WAL in a repository, with pgBackRest")
+    )
+    _restore_arguments(verb("restore", "bring one database back as of a time, or all of them"))
     status = verbs.add("status", "show the servers; exit with 1 if a database cannot commit")
     status.add_argument("name", metavar="NAME", nargs="?", help="only this one")
     psql = verb("psql", "run psql on the primary, as the superuser")
@@ -119,8 +129,71 @@ def _add_arguments(parser: Parser) -> None:
     )
 
 
+def _archive_arguments(parser: Parser) -> None:
+    parser.epilog = f"{KEYS} Repeat the command to change options, or to take a base backup now."
+    parser.add_argument(
+        "--to", metavar="REPOSITORY", help="s3://BUCKET/PATH, or a directory that all hosts mount"
+    )
+    parser.add_argument(
+        "--keep", metavar="AGE", type=_period, help="how far back it can restore (default: 7d)"
+    )
+    parser.add_argument(
+        "--every", metavar="TIME", type=_period, help="interval of base backups (default: 1d)"
+    )
+    _repository_arguments(parser, "it is written if it does not exist (default: NAME.passphrase)")
+    parser.add_argument(
+        "--replace",
+        action="store_true",
+        help="replace another repository, archive or archive_command",
+    )
+    parser.add_argument("--off", action="store_true", help="stop archiving, and delete nothing")
+
+
+def _period(text: str) -> float:
+    return seconds(text, longest_s=KEEP_DAYS_MAX * DAY_S)
+
+
+def _restore_arguments(parser: Parser) -> None:
+    parser.epilog = KEYS
+    parser.add_argument(
+        "database", metavar="DATABASE", nargs="?", help="without it, all databases are replaced"
+    )
+    parser.add_argument(
+        "--at", metavar="TIME", type=moment, help="such as 10m, 14:02 or '2026-11-29 03:00 +0100'"
+    )
+    parser.add_argument(
+        "--as", dest="copy", metavar="NEW", help="the name of the restored database"
+    )
+    source = parser.add_mutually_exclusive_group()
+    source.add_argument(
+        "--backup", metavar="DIR", help="from the newest muster backup there, up to --at"
+    )
+    source.add_argument(
+        "--from", dest="source", metavar="REPOSITORY", help="another archive than its own"
+    )
+    _repository_arguments(parser, "for --from")
+    parser.add_argument("--stanza", help="for --from, if it has several archives of this name")
+    parser.add_argument("--yes", action="store_true", help="replace all without a confirmation")
+
+
+def _repository_arguments(parser: Parser, passphrase: str) -> None:
+    parser.add_argument(
+        "--passphrase-file", metavar="FILE", help=f"the repository's passphrase; {passphrase}"
+    )
+    parser.add_argument("--endpoint", metavar="URL", help="the S3 server (default: Amazon's)")
+    parser.add_argument("--region", help="the bucket's region (default: us-east-1)")
+    parser.add_argument("--ca-file", metavar="FILE", help="the CA of a private S3 server")
+
+
 def _run(args: argparse.Namespace, context: Context) -> int:
-    from muster.postgres.commands import applications, creating, loading, operating
+    from muster.postgres.commands import (
+        applications,
+        archiving,
+        creating,
+        loading,
+        operating,
+        restoring,
+    )
 
     if args.name == "":
         raise UsageError("the name of the database is empty")
@@ -129,6 +202,8 @@ def _run(args: argparse.Namespace, context: Context) -> int:
         "replace": creating.replace_host,
         "add": applications.add,
         "load": loading.load,
+        "archive": archiving.archive,
+        "restore": restoring.restore,
         "status": operating.status,
         "psql": operating.attach,
         "ctl": operating.attach,

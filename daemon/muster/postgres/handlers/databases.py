@@ -19,6 +19,7 @@ from muster_protocol.control.connection import TEMPORARY
 from muster_protocol.errors import LocalError, Refused
 from muster_protocol.programs.postgres import generations as g
 from muster_protocol.programs.postgres import urls
+from muster_protocol.programs.postgres.archives import Archive, ArchiveReport
 from muster_protocol.programs.postgres.declaration import is_database, settings_of
 from muster_protocol.programs.postgres.proxies import entry_in
 from muster_protocol.programs.postgres.servers import closed_ports, primary_of, standbys_of
@@ -107,6 +108,7 @@ class DatabaseHandlers(LeaderHandlers):
             sets_passwords=reports[primary].sets_passwords if primary else has_feature,
             proxy_url=proxied.text("USER") if endpoints.entry else "",
             cut_off_proxies=cut_off_entries(overview, name, names),
+            archive=_archive_row(database.wanted_archive, reports.get(primary)),
         )
 
     def _endpoints(self, program: Program, entry: Address | None) -> urls.Endpoints:
@@ -212,6 +214,17 @@ class DatabaseHandlers(LeaderHandlers):
         is_here = self._endpoints(stored.program, stored.entry).are_in(url)
         return is_here or url.password == (await stored.credentials([])).passwords.get(database)
 
+    async def postgres_archive(self, params: p.ArchiveParams, caller: Caller) -> DoneResult:
+        if not features.ARCHIVES.in_cluster(version := self._node.cluster_version()):
+            raise Refused("unsupported", features.ARCHIVES.refusal(version))
+        if params.is_on and not (params.archive and params.repository):
+            raise Refused("usage", "is_on needs an archive and its repository")
+        await StoredDatabase(self._node, params.name).set_archive(params)
+        fields = {"program": params.name, "to": params.archive.location if params.archive else ""}
+        self._audit.command(caller, "postgres archive", fields)
+        state = "its WAL" if params.is_on else "no WAL, and its repository stays as it is"
+        return DoneResult(message=f"{params.name} archives {state}")
+
     async def postgres_await_backup(
         self, params: p.AwaitBackupParams, caller: Caller
     ) -> DoneResult:
@@ -219,8 +232,7 @@ class DatabaseHandlers(LeaderHandlers):
         self._audit.command(caller, "restore", {"program": params.name})
         config = Put(g.patroni_key(params.name, "", g.CONFIG_KEY), params.config)
         while True:  # again if somebody else was faster
-            before = await stored.read()
-            ended = g.Database(cluster=before.cluster, has_begun=True, proxied=before.proxied)
+            ended = replace((await stored.read()).ended(), has_begun=True)
             awaiting = replace(ended, awaits_backup=True, holds_programs=params.holds_programs)
             if await stored.store(awaiting, *([config] if params.config else [])):
                 return DoneResult(message=f"{params.name} waits for its backup")
@@ -241,3 +253,20 @@ class DatabaseHandlers(LeaderHandlers):
             if await stored.found(g.Founding(host, params.source, heirs)):
                 self._audit.command(caller, "postgres recover", {"program": name, "node": host})
                 return DoneResult(message=f"{name} goes on from {host}")
+
+
+def _archive_row(archive: Archive | None, primary: g.Report | None) -> p.ArchiveRow | None:
+    if archive is None:
+        return None
+    report = (primary and primary.archive) or ArchiveReport()
+    return p.ArchiveRow(
+        repository=archive.location,
+        keep_days=archive.keep_days,
+        interval_s=archive.interval_s,
+        restorable=None if report.spans is None else list(report.spans),
+        backup_at=report.backup_at,
+        is_backing_up=report.is_backing_up,
+        request=report.request,
+        is_request_done=report.is_request_done,
+        error=report.backup_error or report.error,
+    )

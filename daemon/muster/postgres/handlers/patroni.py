@@ -111,6 +111,16 @@ class PatroniHandlers(Handlers[ProgramHandlerContext]):
             files={"ca.pem": issued.authority, "server.pem": issued.certificate + issued.key},
         )
 
+    async def patroni_repository(
+        self, params: p.DatabaseParams, caller: Caller
+    ) -> p.RepositoryResult:
+        if not caller.rights.is_admin:
+            _require_server(params.name, caller)
+        stored = StoredDatabase(self._node, params.name)
+        archive = (await stored.read()).archive
+        repository = (await stored.credentials([])).repository
+        return p.RepositoryResult(repository=repository, archive=archive)
+
     async def patroni_keys(
         self, params: p.PatroniKeysParams, caller: Caller
     ) -> p.PatroniKeysResult:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Mapping, Sequence
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 from msgspec.structs import replace
@@ -14,8 +14,9 @@ from muster.postgres import scram
 from muster.scheduler.handlers.ports import ProgramHandlerContext
 from muster.store.handlers.stored_records import StoredRecords, as_error
 from muster_protocol.base import features
-from muster_protocol.control.postgres import PatroniValue
+from muster_protocol.control.postgres import ArchiveParams, PatroniValue
 from muster_protocol.errors import LocalError, Refused
+from muster_protocol.programs.postgres import archives
 from muster_protocol.programs.postgres import generations as g
 from muster_protocol.programs.postgres.declaration import is_database
 from muster_protocol.programs.postgres.proxies import entry_in
@@ -60,6 +61,7 @@ PATRONI_CONFIG: Final = {
             "tcp_keepalives_idle": 30,
             "tcp_keepalives_interval": 10,
             "tcp_keepalives_count": 3,
+            **archives.IDLE,
         },
     },
 }
@@ -164,12 +166,42 @@ class StoredDatabase:
         # After a restore or a recovery, the data may have other passwords than the store.
         passwords = (await self.credentials([])).passwords if self.changes_passwords else {}
         again = {x: self._verifier(each) for x, each in passwords.items() if x not in SERVER_USERS}
+        record = replace(founding.record(self.database, generation), new_passwords=again)
+        settings = _settings_in(keys[config]) if config in keys else dict(PATRONI_CONFIG)
+        settings.pop("pause", None)  # a paused Patroni would start no server
+        if founding.source and archives.is_archiving(settings):
+            settings = archives.with_archiving(settings, is_on=False)
+            record = replace(record, archive=record.archive or archives.Archive())
         return await self.store(
-            replace(founding.record(self.database, generation), new_passwords=again),
+            self._with_own_stanza(record),
             *(Delete(key) for key in keys if key != config),
-            _put(config, _resumed(keys[config]) if config in keys else PATRONI_CONFIG),
+            _put(config, settings),
             _put(g.patroni_key(self._name, generation, "sync"), sync),
         )
+
+    def _with_own_stanza(self, database: g.Database) -> g.Database:
+        if database.archive is None or not database.generation:
+            return database
+        stanza = archives.stanza_of(self._name, database.generation)
+        return replace(database, archive=database.archive.with_stanzas(stanza))
+
+    async def set_archive(self, params: ArchiveParams) -> None:
+        """Store the options and the keys, together with PostgreSQL's settings."""
+        key = g.patroni_key(self._name, "", g.CONFIG_KEY)
+        while True:  # again if somebody else was faster
+            database = await self.read()
+            unwanted = database.archive and replace(database.archive, is_wanted=False)
+            database = self._with_own_stanza(replace(database, archive=params.archive or unwanted))
+            revision, before = await self._read_credentials()
+            after = replace(before, repository=params.repository or before.repository)
+            puts = [self._put_passwords(after, {})]
+            guards = [Condition(puts[0].key, "revision", "=", revision)]
+            if (config := await self.records.read(key)) is not None:
+                settings = archives.with_archiving(_settings_in(config.value), is_on=params.is_on)
+                puts.append(_put(key, settings))
+                guards.append(Condition(key, "revision", "=", config.revision))
+            if await self.store(database, *puts, guards=guards):
+                return
 
     async def credentials(self, users: Sequence[str]) -> Credentials:
         """The credentials, with a password for each of these users."""
@@ -245,10 +277,9 @@ def no_database(name: str) -> Refused:
     return Refused("not-found", f"there is no database {name!r}: see muster postgres status")
 
 
-def _resumed(config: bytes) -> dict[str, object]:
-    """A paused Patroni would start no server."""
-    settings = msgspec.json.decode(msgspec.json.decode(config, type=PatroniValue).value)
-    return {key: value for key, value in settings.items() if key != "pause"}
+def _settings_in(config: bytes) -> dict[str, Any]:
+    text = msgspec.json.decode(config, type=PatroniValue).value
+    return msgspec.json.decode(text, type=dict[str, Any])
 
 
 def _put(key: str, content: object) -> Put:

@@ -113,13 +113,26 @@ def write_backup() -> None:
 def unpack_backup(place: Place) -> None:
     """Unpack the archive on standard input, verify it, and replay its WAL."""
     target = _emptied(place.incoming)
+    unpack_into(target, place.settings.version)
+    run_tool("postgres", "--single", "-D", target, "-c", "archive_mode=off", "template1")
+    run_tool("initdb", "--sync-only", target)
+
+
+def unpack_into(target: Path, version: int) -> None:
+    """Unpack the archive on standard input, and verify it."""
     argv = "tar", "--extract", "--ignore-zeros", "--file=-", f"--directory={target}"
     if subprocess.call(argv):
         raise LocalError(f"the backup cannot be unpacked in {target}")
+    if (theirs := (target / "PG_VERSION").read_text().strip()) != str(version):
+        raise LocalError(f"the backup needs servers that were created with --pg-version {theirs}")
     run_tool("pg_verifybackup", target)
     (target / "backup_manifest").unlink()
-    run_tool("postgres", "--single", "-D", target, "-c", "archive_mode=off", "template1")
-    run_tool("initdb", "--sync-only", target)
+
+
+def take_in(place: Place, restored: Path) -> None:
+    """Make these complete data the ones with which this host founds the next generation."""
+    restored.rename(_emptied(place.incoming))
+    sync_directory(place.directory)
 
 
 def wal_end(place: Place) -> tuple[int, int]:

@@ -9,7 +9,7 @@ import os
 import re
 import shutil
 import subprocess
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import IO, Final
 
@@ -32,6 +32,8 @@ FREE_BYTES_MIN: Final = 10 * 2**30
 
 ARCHIVE_DELAY_MAX_S: Final = 300.0
 """PostgreSQL retries a failed `archive_command` each minute."""
+
+TABLESPACES: Final = "the server has tablespaces, which a restore on its host would overwrite"
 
 
 class Place:
@@ -59,14 +61,20 @@ class Place:
         usage = shutil.disk_usage(self.directory)
         return usage.free < min(FREE_BYTES_MIN, usage.total // 10)
 
-    def is_archive_late(self, *, wall: float) -> bool:
+    def has_tablespaces(self) -> bool:
+        return any(self.data.glob("pg_tblspc/*"))
+
+    def waiting_segments(self) -> list[str]:
+        """Those that wait for `archive_command`, the oldest first."""
+        files = self.data.glob(f"pg_wal/archive_status/{'[0-9A-F]' * 24}.ready")
+        return sorted(each.stem for each in files)
+
+    def is_archive_late(self, *, wall: float, delay_s: float = ARCHIVE_DELAY_MAX_S) -> bool:
         """Whether a WAL segment has waited for `archive_command` for too long."""
         with contextlib.suppress(FileNotFoundError):  # it was archived meanwhile
-            oldest = min(
-                self.data.glob(f"pg_wal/archive_status/{'[0-9A-F]' * 24}.ready"), default=None
-            )
-            if oldest is not None and wall - oldest.stat().st_mtime > ARCHIVE_DELAY_MAX_S:
-                return self._may_archive()
+            for oldest in self.waiting_segments()[:1]:
+                ready = self.data / f"pg_wal/archive_status/{oldest}.ready"
+                return wall - ready.stat().st_mtime > delay_s and self._may_archive()
         return False
 
     def _may_archive(self) -> bool:
@@ -96,19 +104,27 @@ def try_lock(file: IO[str]) -> bool:
     return True
 
 
+def tail_of(errors: str) -> str:
+    return " ".join(errors.split())[-ERROR_LENGTH_MAX:]
+
+
 def run_tool(
     *argv: str | Path,
     text: str = "",
     timeout_s: float | None = None,
     variables: Mapping[str, str] | None = None,
+    reason: Callable[[str], str] = tail_of,
+    into: IO[bytes] | None = None,
 ) -> str:
-    """The output of a command, which reads `text`. Errors: LocalError, OSError."""
+    """The output of a command, which reads `text`, unless that goes `into` a file. `reason`
+    shortens its errors. Errors: LocalError, OSError."""
     environ = {**os.environ, **(variables or {})}
     try:
         done = subprocess.run(  # noqa: S603 (PostgreSQL's own tools)
             argv,
             input=text,
-            capture_output=True,
+            stdout=into or subprocess.PIPE,
+            stderr=subprocess.PIPE,
             errors="replace",
             timeout=timeout_s,
             env=environ,
@@ -117,8 +133,8 @@ def run_tool(
     except subprocess.TimeoutExpired as error:
         raise LocalError(f"{argv[0]} did not end within {timeout_s:g} s") from error
     if done.returncode:
-        raise LocalError(f"{argv[0]} failed: {' '.join(done.stderr.split())[-ERROR_LENGTH_MAX:]}")
-    return done.stdout
+        raise LocalError(f"{argv[0]} failed: {reason(done.stderr)}")
+    return done.stdout or ""
 
 
 def last_error(output: str) -> str:

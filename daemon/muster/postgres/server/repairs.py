@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from muster.postgres import scram
-from muster.postgres.server.place import PSQL, REPLY_TIMEOUT_S, run_tool
+from muster.postgres.server.place import PSQL, REPLY_TIMEOUT_S, Place, run_tool
 
 SESSION: Final = {
     "PGAPPNAME": "muster",
@@ -68,6 +68,17 @@ SELECT pg_create_physical_replication_slot('{name}', true)
 def run_sql(script: str) -> str:
     """Run a script on this server as the superuser, and return its output."""
     return run_tool(*PSQL, text=script, timeout_s=REPLY_TIMEOUT_S, variables=SESSION)
+
+
+def patient_session(place: Place) -> dict[str, str]:
+    """For long work that may wait for locks and standbys, whatever a database's settings say."""
+    timeouts = {"statement": 0, "lock": 0, "idle_in_transaction_session": 0}
+    timeouts |= {"idle_session": 14, "transaction": 17}  # the version that has brought it
+    known = (name for name, since in timeouts.items() if since <= place.settings.version)
+    options = "search_path=pg_catalog", "default_transaction_read_only=off", "role=none"
+    return {
+        "PGOPTIONS": " ".join(f"-c {x}" for x in (*options, *(f"{y}_timeout=0" for y in known)))
+    }
 
 
 def set_passwords(passwords: Mapping[str, str]) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from typing import Final
 
@@ -11,6 +10,7 @@ from msgspec.structs import replace
 from muster.client.blocking import Client
 from muster.postgres.server import config, copies, repairs, stamps
 from muster.postgres.server.adapter import Adapter
+from muster.postgres.server.archiver import Archiver
 from muster.postgres.server.checks import Checks
 from muster.postgres.server.gate import Gate
 from muster.postgres.server.keys import REQUEST_TIMEOUT_S, Keys, listing_of
@@ -20,6 +20,7 @@ from muster.postgres.server.patroni import Patroni, runs_as_primary
 from muster.postgres.server.place import PSQL, Place, log, run_tool
 from muster_protocol.control.postgres import ServerOrdersResult, ServerSecretsResult
 from muster_protocol.errors import MusterError
+from muster_protocol.programs.postgres.archives import Archive
 from muster_protocol.programs.postgres.generations import Database, Report
 from muster_protocol.programs.postgres.supervision import messages as m
 
@@ -43,6 +44,9 @@ class Steps:
         self._patroni = patroni
         self._gate = gate
         self._post = post
+        self.archiver = Archiver(place)
+        self._archiver_for: tuple[Archive | None, str] = None, ""
+        """The options and the generation."""
         self._client = Client(timeout_s=REQUEST_TIMEOUT_S)
         self._adapter: Adapter | None = None
         """From `Configure` until the server has ended."""
@@ -113,9 +117,10 @@ class Steps:
         listing = self._keys.listing
         report = report_of(status, listing, place.generation())
         is_primary = report.role == "primary"
-        is_late = is_primary and place.is_archive_late(wall=time.time())
+        is_late = is_primary and self.archiver.is_late()
+        report = replace(report, is_archive_late=is_late, archive=self.archiver.report)
         return m.Observed(
-            report=replace(report, is_disk_low=place.is_disk_low(), is_archive_late=is_late),
+            report=replace(report, is_disk_low=place.is_disk_low()),
             listing=listing,
             runs_as_primary=is_primary or runs_as_primary(place),
             has_stamp=bool(stamps.on_disk(place)),
@@ -129,6 +134,7 @@ class Steps:
         if self._place.node in orders.hosts:
             self.addresses = tuple(sorted(orders.hosts.values()))
             self._configure_gate(orders)
+            self._configure_archiver(orders.database)
         return m.Ordered(orders.database, orders.hosts, has_gate=bool(orders.gate_port))
 
     def _configure_gate(self, orders: ServerOrdersResult) -> None:
@@ -141,6 +147,18 @@ class Steps:
                 files = self._client.call("patroni.tunnel", name=self._place.name).files
             self._gate.configure(address, orders.gate_port, files)
             self._gate_for = wanted
+
+    def _configure_archiver(self, database: Database) -> None:
+        """Each change of the keys comes with a new `Archive.request`."""
+        archive = database.wanted_archive if database.generation else None
+        if (archive, database.generation) != self._archiver_for:
+            repository = None
+            if archive is not None:
+                repository = self._client.call(
+                    "patroni.repository", name=self._place.name
+                ).repository
+            self.archiver.configure(archive, repository, database.generation)
+            self._archiver_for = archive, database.generation
 
     def _prepare(self, database: Database) -> m.Prepared:
         place = self._place

@@ -23,6 +23,7 @@ from muster.postgres.server.gate import Gate
 from muster.postgres.server.host_check import why_not_directory
 from muster.postgres.server.patroni import Patroni, signal_postmaster
 from muster.postgres.server.place import Place, log, try_lock
+from muster.postgres.server.scratch import Scratch
 from muster.postgres.server.steps import Steps
 from muster_protocol.effects import DeadlineReached, Effect
 from muster_protocol.errors import LocalError
@@ -71,6 +72,8 @@ class Supervisor:
         signal.signal(signal.SIGTERM, self._ask_to_stop)
         _in_thread(self._keep_time)
         _in_thread(self._gate.run)
+        _in_thread(self._steps.archiver.run)
+        _in_thread(Scratch(self._place).keep_clean)
         networks = frozenset(self._place.settings.allow)
         news = config.AddressNews()
         written = None

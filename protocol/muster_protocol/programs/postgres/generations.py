@@ -22,6 +22,7 @@ from typing import Final, Literal
 import msgspec
 
 from muster_protocol.base.wire.framing import Decoder
+from muster_protocol.programs.postgres.archives import Archive, ArchiveReport
 from muster_protocol.programs.records import Record
 
 DATABASES: Final = "\0databases/"
@@ -49,6 +50,7 @@ class Report(Record, frozen=True, kw_only=True):
     is_paused: bool = False
     is_disk_low: bool = False
     is_archive_late: bool = False
+    archive: ArchiveReport | None = None
     closed_ports: dict[str, int] = msgspec.field(default_factory=dict)
     """The other servers that it cannot reach, by host."""
     fault: Fault = ""
@@ -91,13 +93,26 @@ class Database(Record, frozen=True, kw_only=True):
     """The epochs of the entries that reach a gate, by host (`proxies`)."""
     proxied: tuple[str, ...] = ()
     """The programs that were given the URL of the proxies. They need an entry beside them."""
+    archive: Archive | None = None
+    """It stays after a restore has turned archiving off, which is then a problem."""
 
     def in_cluster(self, cluster: str) -> Database:
         """The part of this record that holds in this cluster."""
         if cluster == self.cluster:
             return self
+        return msgspec.structs.replace(self.ended(), cluster=cluster, hosts=self.hosts)
+
+    @property
+    def wanted_archive(self) -> Archive | None:
+        return self.archive if self.archive and self.archive.is_wanted else None
+
+    def ended(self) -> Database:
+        """The part of this record that outlives a generation."""
         return Database(
-            cluster=cluster, has_begun=self.has_begun, hosts=self.hosts, proxied=self.proxied
+            cluster=self.cluster,
+            has_begun=self.has_begun,
+            proxied=self.proxied,
+            archive=self.archive,
         )
 
     def current(self, epochs: Mapping[str, int]) -> dict[str, Report]:

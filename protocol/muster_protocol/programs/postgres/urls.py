@@ -10,6 +10,7 @@ import msgspec
 
 from muster_protocol.base.wire.membership import MemberState
 from muster_protocol.membership.member import MemberView
+from muster_protocol.programs.postgres.archives import Repository
 from muster_protocol.programs.postgres.declaration import settings_of
 from muster_protocol.programs.postgres.proxies import ENTRY
 from muster_protocol.programs.records import Program, secret_key
@@ -44,6 +45,7 @@ class Credentials(msgspec.Struct, frozen=True, omit_defaults=True):
     authority: bytes
     passwords: dict[str, str] = {}
     proxy_authority: bytes = b""
+    repository: Repository | None = None
 
 
 class Url(msgspec.Struct, frozen=True):

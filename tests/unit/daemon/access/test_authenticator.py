@@ -50,7 +50,8 @@ NEEDS = {
     ("view", "named"): """programs.list programs.explain programs.history programs.moves
         programs.removed-folders
         programs.data volumes.snapshots blobs.list variables.list postgres.list patroni.report
-        patroni.confirm patroni.entry patroni.tunnel patroni.secrets patroni.keys patroni.write""",
+        patroni.confirm patroni.entry patroni.tunnel patroni.secrets patroni.keys patroni.write
+        patroni.repository""",
     ("view", "all"): """info agents discovery keys votes debug.metrics hosts.fences health
         health.history health.performance""",
     ("use", "any"): """leases.open leases.renew leases.end queues.vouch signals.tail
@@ -73,7 +74,7 @@ NEEDS = {
         access.list access.grant access.revoke
         access.certificate tokens.create tokens.revoke tokens.reset failover.pause failover.resume
         restore.begin restore.states restore.finish volumes.restore blobs.verify
-        postgres.await-backup postgres.found""",
+        postgres.await-backup postgres.found postgres.archive""",
 }
 NEEDED = {method: need for need, methods in NEEDS.items() for method in methods.split()}
 
