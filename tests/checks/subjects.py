@@ -104,6 +104,7 @@ ON_HOSTS: Final = {
     "acceptance-overload": OnHosts(1, "store"),
     "acceptance-pages": OnHosts(2, "store"),
     "acceptance-postgres": OnHosts(6, "postgres"),
+    "acceptance-postgres_archive": OnHosts(6, "postgres"),
     "acceptance-postgres_failover": OnHosts(5),
     "acceptance-postgres_hosts": OnHosts(6),
     "acceptance-postgres_operations": OnHosts(6),
