@@ -20,7 +20,12 @@ from muster.client import _spans
 
 _UNSET: Final = object()
 
-_OF_THE_REQUEST: Final = (*_spans.VARIABLES, sniffio.current_async_library_cvar)
+CHANGED: Final[contextvars.ContextVar[ChangedVariables | None]] = contextvars.ContextVar(
+    "CHANGED", default=None
+)
+"""Those of the test to which the present task belongs."""
+
+_OF_THE_REQUEST: Final = (CHANGED, *_spans.VARIABLES, sniffio.current_async_library_cvar)
 """These describe the caller's side of a request, and would be wrong in an action."""
 
 
@@ -41,27 +46,26 @@ class ChangedVariables:
             if value is not self._inherited.get(variable, _UNSET)
             and variable not in _OF_THE_REQUEST
         }
+        if not (changed or self._by_thread):
+            return
         this = threading.current_thread()
         with self._lock:
             others = self._by_thread.items()
             kept = {each: values for each, values in others if each.is_alive() and each is not this}
-            self._by_thread = kept | {this: changed}
+            self._by_thread = kept | {this: changed} if changed else kept
+
+    def applied(self) -> AbstractContextManager[None]:
+        """Set the variables, except those that the runtime has set for this action."""
+        return self._applied() if self._by_thread else contextlib.nullcontext()
 
     @contextlib.contextmanager
-    def applied(self) -> Iterator[None]:
-        """Set the variables, except those that the runtime has set for this action."""
+    def _applied(self) -> Iterator[None]:
         newest = {key: value for each in self._by_thread.values() for key, value in each.items()}
         with contextlib.ExitStack() as resets:
             for variable, value in newest.items():
                 if variable.get(_UNSET) is self._inherited.get(variable, _UNSET):
                     resets.callback(variable.reset, variable.set(value))
             yield
-
-
-CHANGED: Final[contextvars.ContextVar[ChangedVariables | None]] = contextvars.ContextVar(
-    "CHANGED", default=None
-)
-"""Those of the test to which the present task belongs."""
 
 
 def as_in_test() -> AbstractContextManager[None]:
