@@ -18,8 +18,9 @@ While the agent is alone (`agents.ownership`), nothing waits.
 from __future__ import annotations
 
 import collections
+import operator
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
@@ -35,6 +36,8 @@ from muster_protocol.agents.state import (
 )
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.effects import Effect
+
+_RESULT: Final = operator.attrgetter("result")
 
 
 class CallId(msgspec.Struct, frozen=True):
@@ -315,6 +318,8 @@ class Gate:
         if old:
             self._forgotten = self._revision
         free_bytes = REPLIES_BYTES_MAX
+        if sum(map(len, filter(None, map(_RESULT, self._replies.values())))) <= free_bytes:
+            return  # each save comes here, with up to `REPLIES_MAX` replies
         for session, reply in reversed(self._replies.items()):
             if (size := len(reply.result or b"")) <= free_bytes:
                 free_bytes -= size
