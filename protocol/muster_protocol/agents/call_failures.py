@@ -12,12 +12,20 @@ from muster_protocol.errors import Refused, UsageError
 
 REASONS: Final = frozenset(
     ("failed", "timed-out", "overload", "stopped", "not-loaded", "not-quorate", "not-saved")
-)
+) | {"gave-up", "steps-changed"}
 """With these, muster ends a call that the agent has not answered."""
 
 
 class CallFailed(Refused):
     """An action has called an agent or a queue, and that has failed."""
+
+
+class Unsavable(Refused):
+    """muster refuses an entry or an item that an action has made."""
+
+
+class BrokenTurn(Refused):
+    """No further attempt of a durable turn can succeed, and the turn has not chosen this end."""
 
 
 def error_of_call(reason: str, message: str) -> Refused:

@@ -58,6 +58,9 @@ SAVE_MAX = TRANSACTION_MAX - 2
 PURGE_MARKER = ""
 """No entry of an agent has this key."""
 
+FIRST_KEY = " "
+"""Users' keys are printable. The entries before this key are hidden: they belong to `journal`."""
+
 UndoLog = dict[str, bytes | None]
 """Values before a change, by key; None if there was none."""
 
@@ -96,6 +99,8 @@ class Entries(MutableMapping[str, bytes]):
 
     def __init__(self) -> None:
         self._all: dict[str, bytes] = {}
+        self.hidden: dict[str, bytes] = {}
+        """Those of them before `FIRST_KEY`."""
         self._event: UndoLog = {}
         """Changed by the present event. Then the same for the next save and the one in flight."""
         self._next: UndoLog = {}
@@ -133,6 +138,7 @@ class Entries(MutableMapping[str, bytes]):
         """Take entries that the store has. Without `is_first`, there are more of them already."""
         if is_first:
             self._all = {}
+            self.hidden = {}
             self.size = 0
             self._has_marker = False
         for key, value in saved.items():
@@ -215,6 +221,7 @@ class Entries(MutableMapping[str, bytes]):
         """An independent copy of the present entries, which nobody saves."""
         fork = Entries()
         fork._all = self._all.copy()
+        fork.hidden = self.hidden.copy()
         fork.size = self.size
         fork.saves_in_bulk = self.saves_in_bulk
         return fork
@@ -241,6 +248,7 @@ class Entries(MutableMapping[str, bytes]):
         for key, value in self._all.items():
             self._event.setdefault(key, value)
         self._all = {}
+        self.hidden = {}
         self.size = 0
         self.commit()
         self.rollbacks += 1
@@ -387,3 +395,7 @@ class Entries(MutableMapping[str, bytes]):
         if value is not None:
             self._all[key] = value
             self.size += len(key.encode()) + len(value)
+        if key < FIRST_KEY:
+            self.hidden.pop(key, None)
+            if value is not None:
+                self.hidden[key] = value

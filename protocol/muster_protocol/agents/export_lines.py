@@ -18,7 +18,8 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from muster_protocol.agents.entries import ENTRIES_BYTES_MAX, ENTRIES_MAX
+from muster_protocol.agents import journal
+from muster_protocol.agents.entries import ENTRIES_BYTES_MAX, ENTRIES_MAX, FIRST_KEY
 from muster_protocol.agents.job_parts import job_of_part
 from muster_protocol.agents.planned import planned_in
 from muster_protocol.agents.state import SAVED_STATES, SavedState, SavedTimer
@@ -120,8 +121,9 @@ def check_agent(agent: ExportedAgent) -> None:
     """Errors: UsageError if no agent can have this key, state or entries."""
     entries = agent.entries
     check_key(agent.key)
-    for key in entries:
-        check_key(job_of_part(key) or key)
+    for key, value in entries.items():
+        if key >= FIRST_KEY or not _is_of_journal(key, value):
+            check_key(job_of_part(key) or key)
     if max(map(len, (agent.saved, *entries.values()))) > VALUE_BYTES_MAX:
         raise UsageError(f"the state or an entry of {agent.key} exceeds {VALUE_BYTES_MAX} bytes")
     size = sum(len(key.encode()) + len(value) for key, value in entries.items())
@@ -132,6 +134,13 @@ def check_agent(agent: ExportedAgent) -> None:
         planned_in(agent.key, SAVED_STATES.decode(agent.saved))
     except _ERRORS as error:
         raise UsageError(f"the state of {agent.key} is damaged: {error}") from error
+
+
+def _is_of_journal(key: str, value: bytes) -> bool:
+    try:
+        return journal.check_entry(key, value)
+    except RemoteError as error:
+        raise UsageError(f"the entry {key!r} of a durable turn is damaged: {error}") from error
 
 
 def _all_readable(stored: list[bytes]) -> list[Any]:

@@ -115,7 +115,9 @@ class AgentCall(msgspec.Struct, frozen=True, array_like=True, tag=1):
     `is_json`: the values come from JSON, which has bytes as base64. `takes_blobs`: the caller can
     fetch the reply as a blob. `waited_s`: the time since a call that was deferred was first sent,
     which gives it its place among the waiting calls; None from an earlier release.
-    `trace_context`: of the caller's span (`agents.trace_context`)."""
+    `trace_context`: of the caller's span (`agents.trace_context`). `request_id`: the digest of the
+    id that the caller has chosen for a durable turn. Any other action refuses it, or ignores it if
+    `id_is_optional`."""
 
     number: UInt
     agent: CalledName
@@ -137,6 +139,8 @@ class AgentCall(msgspec.Struct, frozen=True, array_like=True, tag=1):
     takes_blobs: bool = False
     waited_s: Seconds | None = None
     trace_context: str = ""
+    request_id: Annotated[str, msgspec.Meta(max_length=32)] = ""
+    id_is_optional: bool = False
 
 
 def trace_of(call: AgentCall) -> str:
@@ -168,7 +172,7 @@ def as_try(
 ) -> AgentCall:
     """A call as a caller sends it in a burst, or the `PING` that it sends in its place."""
     if action != call.action:  # the reply to a ping must not count as that of the call
-        return replace(call, action=action, session=f"ping-{call.session}"[:64])
+        return replace(call, action=action, session=f"ping-{call.session}"[:64], request_id="")
     defer_s = defer_after_s(within_s, may_defer=may_defer)
     return replace(call, within_s=within_s, defer_after_s=defer_s, waited_s=waited_s)
 
@@ -221,13 +225,15 @@ class Begin(msgspec.Struct, frozen=True, array_like=True, tag=13):
     for the next process. `supports_cancel`: the process knows `CancelCall`. A daemon that knows it,
     too, sends the same message back, with the socket and the token for its blob server.
     `saves_in_bulk`: the cluster knows `BulkTransaction`. `stores_large_jobs`: it knows `job_parts`.
-    If it learns either later, the daemon sends the message again."""
+    `saves_turns`: it has `features.DURABLE_TURNS`. If it learns any of them later, the daemon sends
+    the message again."""
 
     supports_cancel: bool = False
     blob_socket: str = ""
     blob_token: str = ""
     saves_in_bulk: bool = False
     stores_large_jobs: bool = False
+    saves_turns: bool = False
 
 
 class ProcessScope(msgspec.Struct, frozen=True, array_like=True, tag=19):

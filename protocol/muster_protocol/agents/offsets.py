@@ -36,6 +36,15 @@ def as_text(value: Any, kind: Any) -> Any:
     return _converter_of(kind)(value)
 
 
+def with_texts(value: Any) -> Any:
+    """As `as_text`, for the fields of a pydantic model, which is decoded through `as_datetimes`."""
+    if isinstance(value, dict):
+        return {key: with_texts(item) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [*map(with_texts, value)]
+    return _datetime(value)
+
+
 def as_datetimes(value: Any) -> Any:
     """The reverse of `as_text`, for a value that was decoded without its type."""
     return _with_times(value, _unchanged)

@@ -12,6 +12,11 @@ is saved before it begins, and also counts if it was interrupted. So a step ends
 whatever happens, and then the other action takes its place. The tries of any other action with
 `retries` are counted in the same way, but after the last one, it stays here.
 
+**Turns.** A durable turn counts its tries like a step. From its first try until its end it is
+*open*, and nothing else changes the agent. One that gives up is *parked*: it stays here with its
+journal. A called turn with `retries` that is not durable is recorded while it runs, so that it is
+parked if it is interrupted. Its caller's resend takes the record over.
+
 **Ids.** Each planned action has an id, by which another service recognises a repetition. It follows
 from the time for which the action was planned, which no two actions of an agent share. So the id
 needs no space, and is the same on each host, after a rollback, and in a restored backup.
@@ -59,6 +64,10 @@ MIGRATE: Final = "muster.migrate"
 """A call that every agent answers if it runs the given `code`: it converts some of its entries with
 keys `after` the given one. It returns the key after which to go on, or None."""
 
+DURABLE: Final = "durable"
+CALLED: Final = "called"
+"""The values of `PlannedAction.turn`. They need `features.DURABLE_TURNS`."""
+
 BACKOFF_FIRST_S: Final = 1.0
 BACKOFF_MAX_S: Final = 3_600.0
 """The backoff after the first failure. It doubles with each further one, up to an hour: by then, an
@@ -93,7 +102,7 @@ class PlannedAction(msgspec.Struct, frozen=True):
     its `retries` it is not tried again, because it follows from a signal or a schedule. `tries`:
     how many it has, once the first one has begun; 0 for no limit. `follows`: it stands in
     `outcomes` or `failures`, and has the id of the action before it. It is not over if it
-    refuses."""
+    refuses. `turn`: `DURABLE` or `CALLED`, once such a turn has begun."""
 
     id: str
     timer: SavedTimer
@@ -104,6 +113,22 @@ class PlannedAction(msgspec.Struct, frozen=True):
     gives_up: bool = False
     tries: int = 0
     follows: bool = False
+    turn: str = ""
+
+    @property
+    def own_id(self) -> str:
+        """An id that no other action has. All actions of a chain have the same `id`."""
+        return f"{self.id}/{self.timer.action}/{self.timer.due_wall}" if self.follows else self.id
+
+    @property
+    def is_open(self) -> bool:
+        """Whether this is a durable turn that runs, or waits for its next try."""
+        return self.turn == DURABLE and self.tries > 0 and not self.is_used_up
+
+    @property
+    def is_parked(self) -> bool:
+        """Whether this is a turn that waits for an operator."""
+        return bool(self.turn) and self.is_used_up
 
     @property
     def due_wall(self) -> float:
@@ -131,7 +156,10 @@ class PlannedAction(msgspec.Struct, frozen=True):
     def saved(self) -> SavedTimer:
         """How it is saved."""
         if self.failures or self.has_begun or self.next_wall:
-            return SavedTimer(NEVER, TRIED, asdict(self))
+            fields = asdict(self)
+            if not self.turn:  # all that an earlier release has saved must still fit
+                del fields["turn"]
+            return SavedTimer(NEVER, TRIED, fields)
         return self.timer
 
     def in_trace(self, trace_id: str, context: str = "") -> PlannedAction:
@@ -181,6 +209,19 @@ class PlannedAction(msgspec.Struct, frozen=True):
         tries = self.failures + 1 if self.is_used_up else self.tries
         return replace(self, has_begun=False, next_wall=at, tries=tries)
 
+    def parked(self, reason: str) -> PlannedAction:
+        """This turn has failed once more, and gets no further try by itself."""
+        failures = self.failures + 1
+        why = reason[:REASON_LENGTH_MAX]
+        return replace(self, failures=failures, tries=failures, why=why, has_begun=False)
+
+    def retried(self, wall: float) -> PlannedAction:
+        """An operator lets it run now. A parked turn waits for the open one, with all its tries."""
+        if not self.is_parked:
+            return self.again(wall)
+        turn = DURABLE if self.turn == DURABLE else ""
+        return PlannedAction(self.id, self.timer, next_wall=wall, follows=self.follows, turn=turn)
+
 
 class PlannedActions(MutableMapping[str, PlannedAction]):
     """All planned actions of one agent, by id. There may be thousands, so the cost of a change does
@@ -195,6 +236,7 @@ class PlannedActions(MutableMapping[str, PlannedAction]):
         self.size = 0
         """The sum of their sizes."""
         self._context_size = 0
+        self.open_turn: PlannedAction | None = None
 
     def __getitem__(self, id_: str) -> PlannedAction:
         return self._all[id_]
@@ -208,12 +250,18 @@ class PlannedActions(MutableMapping[str, PlannedAction]):
         self.size += planned.size - (former.size if former is not None else 0)
         self._context_size += planned.context_size - (former.context_size if former else 0)
         self._all[id_] = planned
+        if planned.turn and planned.is_open:
+            self.open_turn = planned
+        elif former is self.open_turn:
+            self.open_turn = None
         self._saved[id_] = self._without_contexts[id_] = planned.saved()
         if planned.context_size:
             self._without_contexts[id_] = planned.in_trace(planned.timer.trace_id).saved()
         self._untraced[id_] = planned.in_trace("").saved()
 
     def __delitem__(self, id_: str) -> None:
+        if self._all[id_] is self.open_turn:
+            self.open_turn = None
         self.size -= self._all[id_].size
         self._context_size -= self._all[id_].context_size
         self._undo_log.append((id_, self._all.pop(id_)))
@@ -308,17 +356,24 @@ def without(agent: str, saved: SavedState, ids: Container[str]) -> SavedState:
 
 def rolled_back(agent: str, then: SavedState, now: SavedState) -> SavedState:
     """The earlier state `then`, to go on from it instead of `now`. What was planned then and is not
-    any more has run since. So it may not begin again, unless it may be repeated."""
-    still_planned = {planned.id for planned in planned_in(agent, now)}
+    any more has run since. So it may not begin again, unless it may be repeated.
+
+    Durable turns stay as they are now, like their journals: their steps may have had effects."""
+    planned_now = planned_in(agent, now)
+    still_planned = {planned.id for planned in planned_now}
+    durable = {planned.id: planned.saved() for planned in planned_now if planned.turn == DURABLE}
     reason = "it ran after the state to which the agent was rolled back"
     timers = []
     for timer in then.timers:
         planned = None if timer.period_s else opened(agent, timer)
-        if planned is None or planned.id in still_planned:
+        if planned is None:
             timers.append(timer)
+        elif planned.id in still_planned:
+            timers.append(durable.pop(planned.id, timer))
         else:
-            timers.append(planned.unknown(reason).saved())
-    return replace(then, timers=tuple(timers))
+            ran = planned.parked(reason) if planned.turn else planned.unknown(reason)
+            timers.append(ran.saved())
+    return replace(then, timers=(*timers, *durable.values()))
 
 
 def problem(planned: Iterable[PlannedAction]) -> str:
@@ -341,6 +396,8 @@ def problem(planned: Iterable[PlannedAction]) -> str:
     times = f" {worst.failures} times" if worst.failures > 1 else ""
     end = ", and has no retries left" if worst.is_used_up else ""
     text = f"its planned {label} has failed{times}{end}: {worst.why}"
-    if worst.is_unknown:
+    if worst.is_parked:
+        text = f"its turn {label} is parked: {worst.why}"
+    elif worst.is_unknown:
         text = f"nobody knows whether its planned {label} was done: {worst.why}"
     return f"{text} (and {len(stuck) - 1} more)" if len(stuck) > 1 else text

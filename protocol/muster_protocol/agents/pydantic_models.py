@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import sys
 import typing
+from collections.abc import Callable
 from typing import Any, Final
 
 import msgspec
@@ -66,13 +67,13 @@ def _check_aliases(model: Any, name: str, field: Any) -> None:
         raise TypeError(f"{model.__name__}.{name} {reason}: use one alias for both")
 
 
-def pack(model: Any) -> msgspec.Raw:
-    """The encoded fields. Errors: TypeError, ValueError."""
+def pack(model: Any, prepare: Callable[[Any], Any] = lambda fields: fields) -> msgspec.Raw:
+    """The fields, as `prepare` changes them, encoded. Errors: TypeError, ValueError."""
     try:
         fields = model.model_dump(mode="python", by_alias=True, round_trip=True)
     except (TypeError, ValueError) as error:
         raise Unsendable(f"a {type(model).__name__} whose model_dump() fails ({error})") from error
-    data = msgspec.msgpack.encode(fields, enc_hook=_pack_field)
+    data = msgspec.msgpack.encode(prepare(fields), enc_hook=_pack_field)
     if model_bytes.has_encoded_bytes(model.__class__):
         plain = msgspec.msgpack.decode(data)
         data = msgspec.msgpack.encode(model_bytes.decoded(type(model), plain, type(model).__name__))

@@ -25,6 +25,7 @@ Rejected: pushing items, which needs a new kind of message and flow control on e
 from __future__ import annotations
 
 import collections
+from collections.abc import Sequence
 from typing import Any, Final
 
 import msgspec
@@ -186,9 +187,16 @@ class StreamBuffer:
             self._free(self._count)
         return True
 
+    def extend(self, items: Sequence[bytes]) -> None:
+        """Take items of a durable turn, which waits for no reader."""
+        self._has_begun = True
+        self._items += items
+        self.size += sum(map(len, items))
+
     def end(self, ending: Ending) -> None:
-        """The mailbox has answered the call."""
-        self._ending = ending
+        """The mailbox has answered the call. If the stream has broken off before, that stands."""
+        if self._ending is None:
+            self._ending = ending
 
     def leave(self) -> None:
         """The caller has left."""

@@ -268,7 +268,8 @@ class AgentCallParams(ChangeParams, frozen=True, kw_only=True):
     `takes_blobs`: the caller can fetch a large reply as a blob. `waited_s`: the time since the
     call was first sent, by which it keeps its place after a deferral.
     `trace_context`: the caller's W3C `traceparent`, and after a space its `tracestate`, if any. A
-    malformed one is ignored."""
+    malformed one is ignored. `request_id`: the digest of the id that the caller has chosen for a
+    durable turn. Any other action refuses it, or ignores it if `id_is_optional`."""
 
     name: CalledName
     action: str
@@ -283,6 +284,8 @@ class AgentCallParams(ChangeParams, frozen=True, kw_only=True):
     takes_blobs: bool = False
     waited_s: Annotated[float, msgspec.Meta(ge=0, le=1e9)] | None = None
     trace_context: str = ""
+    request_id: Annotated[str, msgspec.Meta(pattern=r"^([0-9a-f]{32})?\Z")] = ""
+    id_is_optional: bool = False
 
 
 class AgentsParams(Params, frozen=True, kw_only=True):
@@ -442,11 +445,21 @@ class ApartState(Result, frozen=True, kw_only=True):
     state: dict[str, Any]
 
 
+class StepRow(Result, frozen=True, kw_only=True):
+    """A saved step of a durable turn. `state`: done, refused, or perhaps done. `key`: its
+    `muster.step_key()`."""
+
+    name: str
+    state: str
+    key: str
+
+
 class PlannedRow(Result, frozen=True, kw_only=True):
     """An action that an agent has planned, until its outcome is saved. `state`: waiting, begun,
     failed if it has no try left, or unknown if it has ended and nobody knows whether it was done.
     `due`: the wall time of the next try. `failures`: how often it has failed, and `why` the last
-    time. `tries`: how often it is tried; 0 if there is no limit."""
+    time. `tries`: how often it is tried; 0 if there is no limit. `is_parked`: it is a turn that has
+    failed. `steps`: the newest saved steps of a durable turn, and `step_count` how many it has."""
 
     id: str
     action: str
@@ -456,6 +469,9 @@ class PlannedRow(Result, frozen=True, kw_only=True):
     failures: int = 0
     why: str = ""
     tries: int = 0
+    is_parked: bool = False
+    steps: list[StepRow] = []
+    step_count: int = 0
 
 
 class StateResult(Result, frozen=True, kw_only=True):

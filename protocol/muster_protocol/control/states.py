@@ -1,9 +1,9 @@
-"""The control methods that work on all agents of a program: sizes, export, import and migration."""
+"""The control methods that work on all agents of a program, such as queries and exports."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Annotated, Final
+from collections.abc import Iterator, Mapping
+from typing import Annotated, Any, Final
 
 import msgspec
 
@@ -24,6 +24,9 @@ from muster_protocol.types import UInt
 PIECE_ENTRIES_MAX: Final = 1_000
 PIECE_BYTES_MAX: Final = 512 * 1024
 """With a state, so many entries fit both a control frame and a log entry."""
+
+CONDITIONS_MAX: Final = 32
+"""The fields of one query. Each costs time for each state of the class."""
 
 PIECES_MAX: Final = 64
 """The agents of one request, which the daemon saves at the same time."""
@@ -55,6 +58,54 @@ class ClassParams(Params, frozen=True, kw_only=True):
     """`name`: a program with keyed agents."""
 
     name: ProgramName
+
+
+class QueryParams(ClassParams, frozen=True, kw_only=True):
+    """`where`: the value that each field of a state must have; a dot leads to a nested field.
+    `defaults`: the values that count for states without such a field. `is_text`: the values are
+    command-line arguments, so "3" is also a number."""
+
+    where: Annotated[dict[str, Any], msgspec.Meta(max_length=CONDITIONS_MAX)] = {}
+    defaults: Annotated[dict[str, Any], msgspec.Meta(max_length=CONDITIONS_MAX)] = {}
+    is_text: bool = False
+
+
+class StatePage(Result, frozen=True, kw_only=True):
+    """Some `matches` of a query, each with its key, the wall time of its last save, and its encoded
+    state. The last page has the other fields, as in `FoundStates`."""
+
+    schema: str = "muster.state-page/1"
+    matches: list[tuple[str, float, bytes]] = []
+    is_last: bool = False
+    revision: int = 0
+    total: int = 0
+    outdated: int = 0
+
+
+class FoundState(Result, frozen=True, kw_only=True):
+    """The `state` of the agent with this `key`, in plain values, and its save's `wall` time."""
+
+    key: str
+    state: dict[str, Any]
+    wall: float
+
+
+class FoundStates(Result, frozen=True, kw_only=True):
+    """The matching `states` by key, over which this also iterates. All are as the store had them at
+    `revision`. `total`: how many states the class had. `outdated`: how many of those other code has
+    saved last, so that they may lack a conversion."""
+
+    schema: str = "muster.found-states/1"
+    states: list[FoundState]
+    revision: int
+    total: int
+    outdated: int
+
+    def __iter__(self) -> Iterator[FoundState]:
+        return iter(self.states)
+
+    def __len__(self) -> int:
+        return len(self.states)
 
 
 class AgentPiece(Result, frozen=True, kw_only=True):
@@ -134,6 +185,7 @@ def pieces_of(key: str, saved: bytes, entries: Mapping[str, bytes]) -> list[Agen
 STATE_METHODS: Final[Mapping[str, Method]] = {
     "states.usage": Method("read", VIEW, NoParams, UsageResult),
     "states.export": Method("items", USE_NAME, ClassParams, AgentPiece),
+    "states.query": Method("items", USE_NAME, QueryParams, StatePage),
     "states.import": Method("command", DEPLOY_ALL, ImportParams, PiecesResult),
     "states.migrate": Method("idempotent", DEPLOY_NAME, AgentsParams, MigrationPage),
 }

@@ -94,6 +94,8 @@ class Purpose(enum.StrEnum):
     """The volumes of programs, from one worker to another (`worker.messages.DataStream`)."""
     BACKUP = "backup"
     """The archive of a volume, or the store, for a backup or a restore (`volumes.archives`)."""
+    STATES = "states"
+    """A query over the states of a keyed class, to a voter (`control.queries`)."""
     EXEC = "exec"
     """`muster exec`, to the node that runs the instance (`worker.exec`)."""
     BLOBS = "blobs"

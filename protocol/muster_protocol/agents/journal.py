@@ -1,0 +1,251 @@
+"""The journal of durable turns: their saved steps, and their receipts.
+
+Both are entries of the agent, under keys that no user can write. So they are saved, limited,
+exported and restored like all others, and need no command of their own in the store.
+
+    a turn begins ─▶ its `Receipt`, without an outcome
+    a step begins ─▶ its `SavedStep`; only then does it run
+    a step ends   ─▶ its result; only then does the turn get it
+    the turn ends ─▶ its outcome, with the agent's state. The steps go, unless the turn is parked
+
+**Expiry.** A receipt stays for as long as its turn is planned, and then for its retention. The time
+of the next deletion is saved as a timer, so that a sleeping agent wakes for it. It follows from the
+receipts, and is never loaded.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import itertools
+import math
+from collections.abc import Callable, Container, Mapping
+from typing import Any, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from muster_protocol.agents import pydantic_models, values
+from muster_protocol.agents.entries import BULK_BYTES_MAX, BULK_MAX, Entries, TooLarge
+from muster_protocol.agents.link import CALL_S_MAX, AgentCall
+from muster_protocol.agents.planned import PlannedAction
+from muster_protocol.agents.state import SavedTimer
+from muster_protocol.base.wire.framing import Decoder, encode
+
+RECEIPTS: Final = "\x01turn/"
+STEPS: Final = "\x01step/"
+
+RETENTION_S: Final = 86_400.0
+"""How long a request id is remembered after the end of its turn. Payment providers keep their
+idempotency keys for as long."""
+
+EXPIRE: Final = "muster.receipts"
+"""The action of the saved timer at which receipts expire."""
+
+EXPIRY_DELAY_S: Final = 3_600.0
+"""A deletion waits for so long, so that one save deletes the receipts of a whole conversation."""
+
+EXPIRY_BATCH: Final = BULK_MAX // 2
+"""The receipts that one event deletes. Each may have a range of steps."""
+
+OUTCOME_BYTES_MAX: Final = 64 * 1024
+"""The reply in a receipt. An agent reads all its receipts when it wakes."""
+
+NAME_BYTES_MAX: Final = 200
+"""The name of a step, which is part of a key in the store."""
+
+_CHOSEN: Final = "request-"
+
+
+class SavedStep(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A step that has begun. `number`: its place among those of its turn. `key`: its idempotency
+    key. `arguments`: their digest. It has ended if it has an encoded `result`, or the reason and
+    the message of a `refusal`."""
+
+    number: int
+    key: str
+    arguments: str
+    result: bytes = b""
+    refusal: tuple[str, str] | None = None
+
+    @property
+    def has_ended(self) -> bool:
+        return bool(self.result or self.refusal)
+
+    @property
+    def state(self) -> str:
+        """Its state, for callers and operators."""
+        if self.refusal:
+            return "refused"
+        return "done" if self.result else "perhaps done"
+
+
+class Receipt(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A turn that has begun. `arguments`: the digest of its action and arguments. `retention_s`: 0
+    if nobody has called it. Once it `has_ended`, `outcome` is its encoded `CallOutcome`, and
+    `items` those of its stream. Both are empty if they did not fit."""
+
+    arguments: str
+    retention_s: float
+    expires_wall: float
+    has_ended: bool = False
+    outcome: bytes = b""
+    items: tuple[bytes, ...] = ()
+
+
+_STEPS: Final[Decoder[SavedStep]] = Decoder(SavedStep)
+_RECEIPTS: Final[Decoder[Receipt]] = Decoder(Receipt)
+
+
+def digest(value: Any) -> str:
+    """A digest that is the same for equal values in any process. Errors: TypeError, ValueError."""
+    plain = msgspec.to_builtins(value, order="deterministic", str_keys=True, enc_hook=_plain)
+    return hashlib.blake2b(msgspec.json.encode(plain), digest_size=16).hexdigest()
+
+
+def _plain(value: Any) -> Any:
+    if pydantic_models.is_model(type(value)):  # its encoded form has its sets in any order
+        return value.model_dump(mode="python")
+    return values.as_sent(value)
+
+
+def call_id_of(call: AgentCall) -> str:
+    """The id of the planned action that this call of a durable turn starts, or has started."""
+    return _CHOSEN + call.request_id if call.request_id else f"{call.session}-{call.request}"
+
+
+def retention_of(call_id: str) -> float:
+    """How long to keep the receipt of a call. Without a request id, only its client retries it."""
+    return RETENTION_S if call_id.startswith(_CHOSEN) else CALL_S_MAX
+
+
+def turn_of_call(call_id: str) -> str:
+    """The name of a called turn in the journal."""
+    return hashlib.blake2b(call_id.encode(), digest_size=16).hexdigest()
+
+
+def turn_of(planned: PlannedAction) -> str:
+    """The name of any turn in the journal."""
+    return turn_of_call(planned.own_id)
+
+
+def steps_in(entries: Mapping[str, bytes], turn: str) -> dict[str, SavedStep]:
+    """The steps of a turn by name, in the order in which they have begun. Errors: RemoteError."""
+    prefix = f"{STEPS}{turn}/"
+    steps = [
+        (key.removeprefix(prefix), _STEPS.decode(value))
+        for key, value in entries.items()
+        if key.startswith(prefix)
+    ]
+    return dict(sorted(steps, key=lambda named: named[1].number))
+
+
+def check_entry(key: str, value: bytes) -> bool:
+    """Whether this entry belongs to a journal. Errors: RemoteError if it is damaged."""
+    if key.startswith(STEPS):
+        _STEPS.decode(value)
+    elif key.startswith(RECEIPTS):
+        _RECEIPTS.decode(value)
+    return key.startswith((STEPS, RECEIPTS))
+
+
+class Journal:
+    """The journal of one agent. Its changes belong to the present event of the `Entries`."""
+
+    def __init__(self, entries: Entries, planned_turns: Callable[[], Container[str]]) -> None:
+        """`planned_turns`: returns those whose receipts must stay."""
+        self._entries = entries
+        self._planned_turns = planned_turns
+        self._first_expiry = math.inf
+        self._known_at = -1
+        """`_first_expiry` holds while `Entries.rollbacks` has this value."""
+
+    def receipt(self, turn: str) -> Receipt | None:
+        data = self._entries.hidden.get(RECEIPTS + turn)
+        return None if data is None else _RECEIPTS.decode(data)
+
+    def steps(self, turn: str) -> dict[str, SavedStep]:
+        return steps_in(self._entries.hidden, turn)
+
+    def begin(self, turn: str, arguments: str, *, retention_s: float, wall: float) -> None:
+        """An attempt begins. Errors: TooLarge if the agent has no space for a new receipt."""
+        if RECEIPTS + turn not in self._entries:
+            self._put(RECEIPTS + turn, Receipt(arguments, retention_s, wall + RETENTION_S))
+
+    def put_step(self, turn: str, name: str, step: SavedStep) -> None:
+        """Errors: TooLarge, which changes nothing."""
+        self._put(f"{STEPS}{turn}/{name}", step)
+
+    def end(
+        self,
+        turn: str,
+        outcome: bytes,
+        items: tuple[bytes, ...] = (),
+        *,
+        wall: float,
+        is_parked: bool = False,
+        beside_bytes: int = 0,
+    ) -> None:
+        """Record how a turn has ended. `outcome`: b"" if it is too large. `beside_bytes`: the size
+        of the entries that the turn has changed, which share the save."""
+        if not is_parked:
+            self._delete_steps(turn)
+        if (begun := self.receipt(turn)) is None:
+            return
+        if not (begun.retention_s or is_parked):
+            del self._entries[RECEIPTS + turn]
+            return
+        ended = Receipt(begun.arguments, begun.retention_s, wall + begun.retention_s, True)
+        self._entries[RECEIPTS + turn] = encode(ended)
+        if len(outcome) + sum(map(len, items)) <= OUTCOME_BYTES_MAX:
+            whole = replace(ended, outcome=outcome, items=items)
+            if beside_bytes + len(data := encode(whole)) <= BULK_BYTES_MAX:
+                self._put_if_it_fits(RECEIPTS + turn, data)
+        if not is_parked:
+            self._first_expiry = min(self._first_expiry, ended.expires_wall)
+
+    def _put(self, key: str, record: Receipt | SavedStep) -> None:
+        self._entries.check_change(key, data := encode(record))
+        self._entries[key] = data
+
+    def _put_if_it_fits(self, key: str, data: bytes) -> None:
+        try:
+            self._entries.check_change(key, data)
+        except TooLarge:  # the receipt says that the turn has ended, and that its reply is lost
+            return
+        self._entries[key] = data
+
+    def _delete_steps(self, turn: str) -> None:
+        self._entries.delete_range(f"{STEPS}{turn}/", f"{STEPS}{turn}0")  # "0" follows "/"
+
+    # --- expiry -------------------------------------------------------------------------------
+
+    @property
+    def due_wall(self) -> float | None:
+        """When to call `expire`."""
+        if self._known_at != self._entries.rollbacks:
+            self._first_expiry = min(self._expiries().values(), default=math.inf)
+            self._known_at = self._entries.rollbacks
+        return None if self._first_expiry == math.inf else self._first_expiry + EXPIRY_DELAY_S
+
+    def timers(self) -> tuple[SavedTimer, ...]:
+        """`due_wall`, as it is saved. With a period, it counts as no planned action."""
+        due = self.due_wall
+        return () if due is None else (SavedTimer(due, EXPIRE, period_s=RETENTION_S),)
+
+    def expire(self, wall: float) -> None:
+        """Delete some of the expired receipts, with the steps that their turns have left."""
+        with_steps = {key.split("/")[1] for key in self._entries.hidden if key.startswith(STEPS)}
+        expired = (turn for turn, expiry in self._expiries().items() if expiry <= wall)
+        for turn in itertools.islice(expired, EXPIRY_BATCH):
+            del self._entries[RECEIPTS + turn]
+            if turn in with_steps:
+                self._delete_steps(turn)
+        self._known_at = -1
+
+    def _expiries(self) -> dict[str, float]:
+        planned = self._planned_turns()
+        return {
+            turn: _RECEIPTS.decode(value).expires_wall
+            for key, value in self._entries.hidden.items()
+            if (turn := key.removeprefix(RECEIPTS)) != key and turn not in planned
+        }
