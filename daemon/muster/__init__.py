@@ -36,6 +36,7 @@ TYPE_CHECKING = False  # type checkers assume True; importing it from typing cos
 if TYPE_CHECKING:
     from typing import Any
 
+    from muster.client._requests import Rewind
     from muster.client.aio import AsyncClient, connect
     from muster.client.blocking import Client
     from muster.client.errors import (
@@ -55,9 +56,11 @@ if TYPE_CHECKING:
     from muster.client.typed.queue import AsyncJob
     from muster.runtime._artifacts import artifact
     from muster.runtime._inference import Batch
+    from muster.runtime._saved_steps import step, step_key
     from muster.runtime.actions import Action, ActionContext, Backoff, action
     from muster.runtime.agent import Agent
     from muster.runtime.directives import Invoke, Schedule
+    from muster.runtime.method_actions import cancel
     from muster.runtime.queue import Queue
     from muster.runtime.resources import resource
     from muster.runtime.sensors import PeriodicSensor, Sensor, every
@@ -132,6 +135,10 @@ _PLACES = {
     "Every": "muster.runtime.triggers",
     "Invoke": "muster.runtime.directives",
     "Schedule": "muster.runtime.directives",
+    "cancel": "muster.runtime.method_actions",
+    "step": "muster.runtime._saved_steps",
+    "step_key": "muster.runtime._saved_steps",
+    "Rewind": "muster.client._requests",
     "Queue": "muster.runtime.queue",
     "resource": "muster.runtime.resources",
     "PeriodicSensor": "muster.runtime.sensors",
@@ -194,6 +201,7 @@ __all__ = [
     "Queue",
     "Refused",
     "RemoteError",
+    "Rewind",
     "Rival",
     "Route",
     "Schedule",
@@ -208,9 +216,12 @@ __all__ = [
     "__version__",
     "action",
     "artifact",
+    "cancel",
     "connect",
     "every",
     "resource",
+    "step",
+    "step_key",
 ]
 
 

@@ -50,6 +50,7 @@ from muster_protocol.errors import Refused, UsageError, first_of
 from muster_protocol.limits import FRAME_BYTES_MAX
 from muster_protocol.programs.agent_names import holder_of, instance_of
 from muster_protocol.programs.reasons import Code
+from muster_protocol.store.commands import List
 from muster_protocol.types import Address, NodeId
 from muster_protocol.worker.messages import WorkerHello
 
@@ -125,7 +126,8 @@ class AgentCaller(Agent):
         cancels during the first attempt."""
         try:
             attempts = CallAttempts(call, revision=self._store.current().revision())
-            target = self.finder.find_here(attempts) if call.since is None else None
+            is_plain = call.since is None and not (call.request_id and self._is_doubtful(call))
+            target = self.finder.find_here(attempts) if is_plain else None
         except (Refused, UsageError):  # `call` raises it again
             target = None
         line = self._line_to(target) if target is not None else None
@@ -174,6 +176,8 @@ class AgentCaller(Agent):
         Errors: Refused("not-found", "not-quorate", "timed-out", "unsupported") or UsageError if
         nothing was done; OutcomeUnknown.
         """
+        if call.request_id and self._is_doubtful(call):
+            await self._check_request(call, deadline)
         if call.since is not None and "/" not in call.agent:
             # The caller retries it, because its daemon has ended. One instance may have run it.
             instances = await self.finder.instances(call.agent, deadline=deadline)
@@ -186,6 +190,23 @@ class AgentCaller(Agent):
                     return outcome
         attempts = CallAttempts(call, revision=self._store.current().revision())
         return await self._retry(attempts, deadline, self._clock.now())
+
+    def _is_doubtful(self, call: link.AgentCall) -> bool:
+        """Whether a repetition of this request could miss its receipt."""
+        is_certain = "/" in call.agent and self.has_version(features.DURABLE_TURNS)
+        return not (is_certain or call.id_is_optional)
+
+    async def _check_request(self, call: link.AgentCall, deadline: float) -> None:
+        """Errors: Refused if an earlier release could drop the request id; UsageError if the call
+        could reach any of several instances."""
+        if "/" not in call.agent and await self.finder.has_instances(call.agent, deadline=deadline):
+            reason = f"each instance of {call.agent} knows only its own request ids"
+            raise UsageError(f"{reason}: name one, such as {call.agent}/0")
+        if not self.has_version(features.DURABLE_TURNS):
+            await self._store.submit(List(limit=1))  # a node that has just started may lag
+        if not self.has_version(features.DURABLE_TURNS):
+            version = self._node.cluster_version()
+            raise Refused("unsupported", features.DURABLE_TURNS.refusal(version, "a request id"))
 
     async def _retry(
         self, attempts: CallAttempts, deadline: float, begun_at: float

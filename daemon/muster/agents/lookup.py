@@ -146,6 +146,11 @@ class AgentFinder:
             return False
         return self._least_loaded(call.for_failover(), program, node_of) is not None
 
+    async def has_instances(self, name: str, *, deadline: float) -> bool:
+        """Whether a call of this program may go to any of several instances. Errors: Refused."""
+        program, _ = await self._placement(name, deadline)
+        return program.has_many_agents and not program.keyed
+
     async def _ask_leader(self) -> None:
         """Find out which agents cannot start, unless that is known from a moment ago."""
         node = self._node

@@ -492,9 +492,11 @@ class AgentProcessLink:
             in_bulk = self._store.has_version(features.BULK_SAVES)
             large_jobs = self._store.has_version(features.LARGE_JOBS)
             socket = self._node.blob_socket()
-            self._sender.add(link.Begin(True, socket, self._blob_token, in_bulk, large_jobs))
-            if not large_jobs:
+            turns = self._store.has_version(features.DURABLE_TURNS)
+            self._sender.add(link.Begin(True, socket, self._blob_token, in_bulk, large_jobs, turns))
+            if not turns:
                 awaited = features.LARGE_JOBS if in_bulk else features.BULK_SAVES
+                awaited = features.DURABLE_TURNS if large_jobs else awaited
                 self._nursery.start_soon(self._begin_after_upgrade, message, awaited)
 
     async def _begin_after_upgrade(self, message: link.Begin, awaited: features.Feature) -> None:

@@ -30,6 +30,7 @@ class Step(msgspec.Struct, frozen=True):
     since: int | None = None
     prefer: str = ""
     trace_context: str = ""
+    request_id: str = ""
 
     def as_call(self, above: tuple[bytes, ...] = ()) -> AgentCall:
         """The request for a sender without a control socket."""
@@ -42,6 +43,7 @@ class Step(msgspec.Struct, frozen=True):
             takes_chunks=True,
             takes_blobs=True,
             trace_context=self.trace_context,
+            request_id=self.request_id,
         )
 
 

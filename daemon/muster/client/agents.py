@@ -9,21 +9,23 @@ client resends it after a failure.
 
 from __future__ import annotations
 
+import copy
 import time
 from collections.abc import AsyncGenerator, Callable, Generator
-from typing import TYPE_CHECKING, Any, overload
+from typing import TYPE_CHECKING, Any, Self, overload
 
 import msgspec
 
 from muster.client import _spans, calls
 from muster.client._call_all import CallAll
 from muster.client._decoding import analysed
+from muster.client._requests import AsyncRequest, Request, id_digest
 from muster.client._steps import Outcome, Step
-from muster.client.errors import BadRequest, Failed, RequestError, Unknown
+from muster.client.errors import AnswerLost, BadRequest, Failed, RequestError, Unknown
 from muster.client.large_calls import ChunkedCall, arguments
 from muster.client.streamed_calls import LEAVE_TIMEOUT_S, StreamedCall
 from muster_protocol import errors
-from muster_protocol.agents import traces
+from muster_protocol.agents import streams, traces
 from muster_protocol.agents.link import CALL_S, CALL_S_MAX
 from muster_protocol.agents.method_calls import Async, AsyncCalls, Called, P, Plain, R, Yields
 from muster_protocol.agents.payloads import decoded
@@ -65,6 +67,14 @@ class _OneAgent:
         self._client = client
         self._name = name
         self._timeout_s = timeout_s
+        self._options: dict[str, Any] = {}
+        """More parameters of each request to the daemon."""
+
+    def _with_id(self, id_: str) -> Self:
+        """A handle whose calls have this request id. Errors: UsageError."""
+        handle = copy.copy(self)
+        handle._options = self._options | {"request_id": id_digest(id_)}
+        return handle
 
     def _wait_s(self, timeout_s: float | None) -> float:
         return self._timeout_s if timeout_s is None else timeout_s
@@ -72,6 +82,18 @@ class _OneAgent:
 
 class AgentOf(_OneAgent):
     """A handle to one agent, as `Client.agent` returns it. Threads may share it."""
+
+    def request(self, id_: str, /) -> Request:
+        """Return a handle for one call of a durable turn, under an id that you choose.
+
+            cluster.agent("support", "anna").request("refund-17").call(Support.refund, "17")
+
+        The agent runs the turn once for each id, whoever repeats the call, and remembers its
+        outcome for a day. So derive the id from the work, such as an order's number.
+
+        Errors: UsageError unless the id has 1 to 255 printable characters.
+        """
+        return Request(self._with_id(id_), self._timeout_s)
 
     @overload
     def call(self, action: Async[P, R], /, *args: P.args, **params: P.kwargs) -> R: ...
@@ -96,7 +118,7 @@ class AgentOf(_OneAgent):
         did not get the call in time; OutcomeUnknown if it may have, and may still carry it out.
         """
         called = _Called(action, args, params)
-        send = _blocking_sender(self._client, self._wait_s(timeout_s), {})
+        send = _blocking_sender(self._client, self._wait_s(timeout_s), self._options)
         payload = arguments(self._name, called.name, called.params, copy=False)
         with _spans.of_call(self._name, called.name) as span:
             blobs = self._client._blobs
@@ -125,7 +147,8 @@ class AgentOf(_OneAgent):
         stream breaks off, as when its host dies.
         """
         called = _Called(action, args, params)
-        return stream_blocking(self._client, self._name, called, self._wait_s(timeout_s))
+        wait_s = self._wait_s(timeout_s)
+        return stream_blocking(self._client, self._name, called, wait_s, **self._options)
 
     def call_all(
         self, action: Any, /, *args: Any, timeout_s: float | None = None, **params: Any
@@ -143,11 +166,32 @@ class AgentOf(_OneAgent):
             return call.finish(result, _blocking_sender(self._client, wait_s, {}))
 
 
+class TextAgentOf(AgentOf):
+    """A handle for `muster call`, whose arguments are words that the agent converts."""
+
+    def __init__(self, client: Any, name: str, timeout_s: float) -> None:
+        super().__init__(client, name, timeout_s)
+        self._options = {"is_text": True}
+
+
 class AsyncAgentOf(_OneAgent, AsyncCalls):
     """A handle to one agent, as `AsyncClient.agent` returns it. Calls from several tasks run
     concurrently."""
 
     _takes_blobs = True
+
+    def request(self, id_: str, /) -> AsyncRequest:
+        """Return a handle for one call of a durable turn, under an id that you choose.
+
+            request = cluster.agent("support", "anna").request("refund-17")
+            await request.call(Support.refund, "17")
+
+        The agent runs the turn once for each id, whoever repeats the call, and remembers its
+        outcome for a day. So derive the id from the work, such as an order's number.
+
+        Errors: UsageError unless the id has 1 to 255 printable characters.
+        """
+        return AsyncRequest(self._with_id(id_), self._timeout_s)
 
     async def _call(
         self, action: str, params: dict[str, Any], *, timeout_s: float | None = None
@@ -173,7 +217,7 @@ class AsyncAgentOf(_OneAgent, AsyncCalls):
 
     def _sender(self, timeout_s: float | None, **options: bool) -> Callable[[Step], Any]:
         def send(step: Step) -> Any:
-            fields = _fields(step, self._wait_s(timeout_s)) | options
+            fields = _fields(step, self._wait_s(timeout_s)) | options | self._options
             return self._client._change(
                 "programs.call", takes_chunks=True, takes_blobs=self._takes_blobs, **fields
             )
@@ -196,7 +240,7 @@ class AsyncAgentOf(_OneAgent, AsyncCalls):
 
 
 def call_blocking(
-    client: Any, name: str, action: str, params: dict[str, Any], timeout_s: float, **options: bool
+    client: Any, name: str, action: str, params: dict[str, Any], timeout_s: float, **options: Any
 ) -> Outcome:
     """Call one agent with a `Client`, outside any trace. `options`: more parameters of each
     request. Errors: those of `ChunkedCall.run`."""
@@ -206,7 +250,7 @@ def call_blocking(
 
 
 def stream_blocking(
-    client: Any, name: str, called: Called, timeout_s: float, **options: bool
+    client: Any, name: str, called: Called, timeout_s: float, **options: Any
 ) -> Generator[Any]:
     """Call an action that yields, with a `Client`. Errors: those of `AgentOf.stream`."""
     send = _blocking_sender(client, timeout_s, options)
@@ -216,7 +260,7 @@ def stream_blocking(
 
 
 def _blocking_sender(
-    client: Any, timeout_s: float, options: dict[str, bool]
+    client: Any, timeout_s: float, options: dict[str, Any]
 ) -> Callable[[Step], Any]:
     def send(step: Step) -> Any:
         fields = _fields(step, timeout_s) | options | {"takes_chunks": True, "takes_blobs": True}
@@ -282,4 +326,6 @@ def _refusal(result: Outcome) -> RequestError:
         return BadRequest(result.why)
     if result.refusal == "unknown-outcome":
         return Unknown(result.why, "ask the agent for its state")
+    if result.refusal == streams.ITEMS_LOST:
+        return AnswerLost(f"the turn {result.why}")
     return CallRefused(result.why, result.refusal)

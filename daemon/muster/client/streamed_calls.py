@@ -27,7 +27,7 @@ _UNANSWERED: Final = ("unknown-outcome", "timed-out", "not-quorate", "not-loaded
 """Inside an action, the daemon's errors arrive as these refusals."""
 
 
-class _EndsWithError(AsyncGenerator[Any]):
+class EndsWithError(AsyncGenerator[Any]):
     """A cancellation ends a generator, whose next call then looks like its normal end. For a stream
     that would mean that all items have come and the changes are saved, so this raises an error."""
 
@@ -110,7 +110,7 @@ class StreamedCall:
         self, send: Callable[[Step], Awaitable[Outcome]], leave: Callable[[Step], Awaitable[object]]
     ) -> AsyncGenerator[Any]:
         """`leave` must work in a cancelled task."""
-        return _EndsWithError(self._async_items(send, leave), self._broken)
+        return EndsWithError(self._async_items(send, leave), self._broken)
 
     async def _async_items(
         self, send: Callable[[Step], Awaitable[Outcome]], leave: Callable[[Step], Awaitable[object]]

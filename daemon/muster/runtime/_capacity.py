@@ -11,12 +11,14 @@ import contextlib
 from collections.abc import Callable
 from typing import Any, Final
 
+import msgspec
+
 from muster.runtime.directives import Invoke
 from muster_protocol.agents import values
 from muster_protocol.agents.entries import TooLarge
 from muster_protocol.agents.planned import plan
 from muster_protocol.agents.state import STATE_BYTES_MAX
-from muster_protocol.base.wire.framing import CannotEncode, encode, encoded
+from muster_protocol.base.wire.framing import CannotEncode, encode
 from muster_protocol.effects import Effect
 
 PlannedUsage = Callable[[str], tuple[int, int]]
@@ -64,9 +66,8 @@ def state_excess(agent: Any) -> TooLarge | None:
         return None
     _, size = usage(agent.current.call_id)
     try:
-        check_size(
-            agent.state, len(encoded(agent.state, "the state")), size + effects.planned_bytes
-        )
+        state_bytes = len(values.encoded(agent.state, "the state"))
+        check_size(agent.state, state_bytes, size + effects.planned_bytes)
     except TooLarge as error:
         return error
     except CannotEncode:  # the end of the turn reports that
@@ -79,7 +80,12 @@ def check_size(state: Any, state_bytes: int, planned_bytes: int) -> None:
     size = state_bytes + planned_bytes
     if size <= STATE_BYTES_MAX:
         return
-    parts = {repr(name): len(encode(getattr(state, name))) for name in state.__struct_fields__}
+    fields = (
+        msgspec.structs.asdict(state)
+        if isinstance(state, msgspec.Struct)
+        else values.as_sent(state)
+    )
+    parts = {repr(name): len(encode(value)) for name, value in fields.items()}
     parts["what is planned"] = planned_bytes
     largest = max(parts, key=lambda name: parts[name])
     reason = (

@@ -31,8 +31,10 @@ from typing import Any, Final
 
 import msgspec
 
+from muster.runtime import _model_states
 from muster_protocol.agents import offsets, values
 from muster_protocol.agents.state import STATE_BYTES_MAX
+from muster_protocol.agents.type_hints import is_model
 from muster_protocol.base.wire.framing import ENCODING_ERRORS, check_depth, encode, encoded
 from muster_protocol.errors import UsageError
 from muster_protocol.limits import DEPTH_MAX
@@ -207,6 +209,8 @@ class _Shape:
     def _below(self, level: list[Any]) -> list[Any]:
         kinds = [*map(type, level)]
         self.levels.append(kinds)
+        if _FLAT.issuperset(kinds):
+            return []
         below: list[Any] = []
         distinct = set(kinds)
         for kind in sorted(distinct - _FLAT, key=kinds.index):
@@ -235,6 +239,11 @@ class _Shape:
 
     def matches(self, other: _Shape) -> bool:
         return (self.levels, self.zones, self.repeats) == (other.levels, other.zones, other.repeats)
+
+    def is_flat_like(self, state: msgspec.Struct) -> bool:
+        """Whether a state has only flat fields, of the types in this shape. Many states do."""
+        kinds = [*map(type, msgspec.structs.astuple(state))]
+        return self.levels[1:] == [kinds] and _FLAT.issuperset(kinds)
 
 
 class _Merge:
@@ -395,12 +404,28 @@ def saved_arguments(agent: Any, action: str, params: Mapping[str, Any]) -> dict[
 
 def encode_state(state: Any) -> bytes:
     """Encode a state that has its saved form already."""
+    if not isinstance(state, msgspec.Struct) and is_model(type(state)):
+        return _model_states.encode(state)
     return encode(offsets.as_text(state, type(state)))
+
+
+def decode_state(data: bytes, kind: Any) -> Any:
+    """Errors: ValidationError."""
+    if not issubclass(kind, msgspec.Struct) and is_model(kind):
+        return _model_states.convert(msgspec.msgpack.decode(data), kind)
+    return msgspec.msgpack.decode(data, type=kind)
+
+
+def convert_state(raw: Any, kind: Any, *, from_attributes: bool = False) -> Any:
+    """A state from its fields. Errors: ValidationError."""
+    if is_model(kind):
+        return _model_states.convert(raw, kind)
+    return msgspec.convert(raw, kind, from_attributes=from_attributes)
 
 
 def copy_of(state: Any) -> Any:
     """An independent copy of such a state, or of a part of it."""
-    return msgspec.msgpack.decode(encode_state(state), type=type(state))
+    return decode_state(encode_state(state), type(state))
 
 
 class SavedForm:
@@ -419,13 +444,17 @@ class SavedForm:
         only within `bytes_max`. Errors: CannotEncode, ValidationError, and any of the state's own
         code."""
         state = agent.state
+        if not isinstance(state, msgspec.Struct):
+            return self._settle_model(agent)
         attributes = self._attributes
-        self._attributes = {name: each for name, each in vars(agent).items() if each is not self}
+        self._attributes = vars(agent) | {"own_saved_form": None}  # that would be a cycle
         try:
             plain = encode(state)
         except ENCODING_ERRORS:
             plain = encoded(state, "the state")  # its error names the place
-        shape = _Shape(state)
+        shape = self._shape
+        if not (id(state) in shape.ids and shape.is_flat_like(state)):
+            shape = _Shape(state)
         if plain == self._plain and shape.matches(self._shape) and len(self._saved) <= bytes_max:
             self._shape = shape  # an equal container may have replaced an older one
             return self._saved
@@ -435,8 +464,8 @@ class SavedForm:
         if len(saved) > bytes_max:
             saved = plain
         reloaded = msgspec.msgpack.decode(saved, type=type(state))
-        reloaded_shape = _Shape(reloaded)
-        if not (shape.matches(reloaded_shape) and _are_equal(state, reloaded)):
+        has_shape = shape.is_flat_like(reloaded) or shape.matches(_Shape(reloaded))
+        if not (has_shape and _are_equal(state, reloaded)):
             merge = _Merge(_Owner(agent, self._shape.ids, attributes), may_skip=not shape.repeats)
             agent.state = merge.merged(state, reloaded, "state")
             _warn(type(state), merge.losses)
@@ -447,12 +476,22 @@ class SavedForm:
         self._plain, self._shape, self._saved = plain, shape, saved
         return saved
 
+    def _settle_model(self, agent: Any) -> bytes:
+        if (plain := encode_state(agent.state)) != self._saved:
+            reloaded = decode_state(plain, type(agent.state))
+            if not _are_equal(agent.state, reloaded):
+                agent.state = reloaded
+            self._saved = encode_state(agent.state)
+        return self._saved
+
     def settle_if_valid(self, agent: Any) -> bytes:
         """As `settle`, but a state that does not fit its type stays as it is. An agent may begin
         with such defaults, and correct them in its first change."""
         try:
             return self.settle(agent, STATE_BYTES_MAX)
         except msgspec.ValidationError:
+            if not isinstance(agent.state, msgspec.Struct):
+                return encode_state(agent.state)
             self._saved = self._plain = encode(agent.state)
             self._shape = _Shape(agent.state)
             return self._saved

@@ -51,7 +51,6 @@ from muster_protocol.agents import trace_context, values
 from muster_protocol.agents.link import CALL_S_MAX
 from muster_protocol.agents.method_calls import ACTION_ATTRIBUTE, AsyncCalls
 from muster_protocol.backoff import ExponentialBackoff
-from muster_protocol.base.wire.framing import encode
 from muster_protocol.effects import Effect, Notify
 from muster_protocol.errors import (
     LocalError,
@@ -69,11 +68,15 @@ if TYPE_CHECKING:
     from muster.client.typed.queue import AsyncQueue
     from muster.client.typed.shared import AsyncShared
     from muster.client.typed.variable import AsyncVariableCalls
+    from muster.runtime._saved_steps import StepLog
     from muster.runtime.directives import Cause, RequestId
     from muster.runtime.generators import Outlet
     from muster_protocol.types import Rng
 
 Method = TypeVar("Method", bound=Callable[..., Any])
+
+_encode: Final = msgspec.msgpack.Encoder(enc_hook=values.pack).encode
+"""Shows a change of a state, which may be a pydantic model."""
 
 ACTIONS_MAX: Final = 64
 """The default of `Agent.async_actions_max`."""
@@ -81,6 +84,9 @@ ACTIONS_MAX: Final = 64
 ACTION_TIMEOUT_S: Final = 30.0
 ACTION_RETRIES: Final = 1
 """Timeout and retries of an action that declares none: Jido's defaults."""
+
+DURABLE_RETRIES: Final = 5
+"""Those of a durable turn that declares none. Each of its host's deaths takes one."""
 
 
 class ActionTimedOut(MusterError):
@@ -283,6 +289,8 @@ class ActionContext:
     """The agent itself, for its methods."""
     outlet: Outlet | None = field(default=None, repr=False, compare=False)
     """Takes the items of an action that yields."""
+    steps: StepLog | None = field(default=None, repr=False, compare=False)
+    """Saves the steps of a durable turn."""
 
     @property
     def trace_id(self) -> str:
@@ -353,6 +361,8 @@ class Action:
     batch: Batch | None = None
     has_own_retries: bool = False
     """Its author has set `retries`, so they also limit the tries of a planned action."""
+    durable: bool = False
+    """It is a turn with saved steps (`_saved_steps`), and only its journal allows a repetition."""
 
     def __post_init__(self) -> None:
         is_async = inspect.iscoroutinefunction(inspect.unwrap(self.function))
@@ -475,6 +485,7 @@ class Options(TypedDict, total=False):
     ends_with_call: bool
     read_only: bool
     exclusive: bool
+    durable: bool
     threads: int | None
     batch: Batch | None
 
@@ -512,6 +523,7 @@ def action(
     asyncio: bool = False,
     read_only: bool = False,
     exclusive: bool = False,
+    durable: bool = False,
     threads: int | None = None,
     batch: Batch | None = None,
 ) -> Any:
@@ -552,6 +564,9 @@ def action(
       call. It does not wait for a turn.
     - `exclusive`: this `async` method is a *turn*. It may change state and entries, plan and emit
       across `await`. All of that is saved when it ends, and dropped if it fails. Other calls wait.
+    - `durable`: this `async` method is a durable turn. It is `exclusive`, and outlives its caller
+      and its host. It is retried after any error but its own refusal, by default five times, and
+      each attempt reuses the results of `muster.step`. Then it waits for `muster state retry`.
     - `threads`: this plain `read_only` method is an *inference action*. It runs in so many threads
       of its own, which all agents of the process share, and may block. Calls wait for a thread in
       order of arrival. `timeout_s` counts from the start of the method.
@@ -565,19 +580,23 @@ def action(
 
     Errors: UsageError if `params` is given without `name`, or if `exclusive` is given for anything
     but an `async` method, or with `read_only`; if `threads` or `batch` is given for anything but a
-    plain `read_only` method.
+    plain `read_only` method; if `durable` is given with `ends_with_call` or `retry_on`.
     """
     assert timeout_s > 0
     assert retries is None or retries >= 0
     has_own_retries = retries is not None
     if read_only and retries is None:
         retries = 0
+    if durable and retries is None:
+        retries = DURABLE_RETRIES
 
     def declare(function: Callable[..., Any]) -> Any:
         if not name and (params is not NoParams or not inspect.isfunction(function)):
             raise UsageError("@muster.action needs `name=...`, unless it stands before a method")
-        if exclusive:
-            _check_turn(function, name=name, read_only=read_only)
+        if exclusive or durable:
+            _check_turn(function, "durable" if durable else "exclusive", name, read_only=read_only)
+        if durable:
+            _check_durable(function, ends_with_call=ends_with_call, retry_on=retry_on)
         own_threads = checked_threads(function, threads, batch, is_allowed=read_only and not name)
         declared = Action(
             name=name,
@@ -588,9 +607,10 @@ def action(
             backoff=backoff or Backoff(),
             errors=errors,
             retry_on=retry_on,
-            may_repeat=bool(retries) or read_only,
+            may_repeat=(bool(retries) and not durable) or read_only,
             read_only=read_only,
-            exclusive=exclusive,
+            exclusive=exclusive or durable,
+            durable=durable,
             ends_with_call=ends_with_call or own_threads > 0,  # nobody else needs its result
             asyncio=asyncio,
             threads=own_threads,
@@ -605,15 +625,23 @@ def action(
     return declare if function is None else declare(function)
 
 
-def _check_turn(function: Callable[..., Any], *, name: str, read_only: bool) -> None:
-    """Errors: UsageError if this cannot be `exclusive`."""
+def _check_turn(function: Callable[..., Any], option: str, name: str, *, read_only: bool) -> None:
+    """Errors: UsageError if this cannot have the `option` that makes it a turn."""
     if name:
-        raise UsageError(f"action {name}: only a method can be exclusive, without `name=...`")
+        raise UsageError(f"action {name}: only a method can be {option}, without `name=...`")
     place = function.__qualname__
     if read_only:
-        raise UsageError(f"{place}: an action is either exclusive or read_only")
+        raise UsageError(f"{place}: an action is either {option} or read_only")
     if not (inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)):
-        raise UsageError(f"{place}: a plain action runs alone anyway: remove exclusive=True")
+        raise UsageError(f"{place}: a plain action runs alone anyway: remove {option}=True")
+
+
+def _check_durable(function: Callable[..., Any], *, ends_with_call: bool, retry_on: object) -> None:
+    place = function.__qualname__
+    if ends_with_call:
+        raise UsageError(f"{place}: a durable turn outlives its call: remove ends_with_call")
+    if retry_on is not ERRORS_OF_THE_WORLD:
+        raise UsageError(f"{place}: a durable turn is retried after any error: remove retry_on")
 
 
 class PureActionInvalid(LocalError):
@@ -631,7 +659,7 @@ def apply(
 
     Errors: PureActionInvalid, and all errors of the action. The state has not changed then.
     """
-    before = encode(state) if declared.read_only else b""
+    before = _encode(state) if declared.read_only else b""
     outcome = asyncio_actions.call_plain(declared.function, state, params, context)
     match outcome:
         case (new_state, tuple(effects)) if all(isinstance(e, Effect) for e in effects):
@@ -649,7 +677,7 @@ def _check_unchanged(
 ) -> None:
     """Errors: Refused if a `read_only` action has done more than to answer."""
     rule = f"action {declared.name} is read_only, so it cannot"
-    if encode(state) != before:
+    if _encode(state) != before:
         raise Refused("read-only", f"{rule} change the state")
     if not all(isinstance(effect, Reply | Fail | Notify) for effect in effects):
         raise Refused("read-only", f"{rule} plan, emit or forget")
@@ -683,7 +711,7 @@ async def attempt(
     Errors: those that the action did not declare.
     Cancellation: the attempt is cancelled, and nothing is retried.
     """
-    before = encode(state)
+    before = _encode(state)
     begin = functools.partial(asyncio_actions.run, declared) if declared.asyncio else declared
     once = functools.partial(begin, state, params, context)
     slots = slots or Slots(SlotTable(), context.agent, ACTIONS_MAX, clock)
@@ -700,7 +728,7 @@ async def attempt(
                 result = await slots.run(declared.name, timeout_s, once)
                 if declared.read_only:
                     _check_unchanged(declared, before, state)
-                if declared.is_stream and encode(state) != before:  # its end would mean "saved"
+                if declared.is_stream and _encode(state) != before:  # its end would mean "saved"
                     reason = f"{declared.name} changes the state: declare it with exclusive=True"
                     raise Refused("unsupported", reason)
                 lost_change = _warn_of_lost_change(declared, state, before, result)
@@ -720,7 +748,7 @@ def _warn_of_lost_change(declared: Action, state: Any, before: bytes, result: An
     the warning, or ""."""
     kind = type(state) if isinstance(state, msgspec.Struct) else ()
     is_pair = isinstance(result, tuple) and isinstance(next(iter(result), None), kind)
-    if not is_pair and encode(state) == before:
+    if not is_pair and _encode(state) == before:
         return ""
     hint = "declare it with exclusive=True, or let the action that `outcomes` names change it"
     text = f"action {declared.name} is async, so its change of the state is lost: {hint}"

@@ -40,7 +40,14 @@ import msgspec
 
 from muster.base.polling import next_poll
 from muster.runtime import _constraints, method_actions, resources
-from muster.runtime._saved_form import SavedForm, copy_of, saved_arguments
+from muster.runtime._saved_form import (
+    SavedForm,
+    convert_state,
+    copy_of,
+    decode_state,
+    encode_state,
+    saved_arguments,
+)
 from muster.runtime.actions import (
     ACTION_TIMEOUT_S,
     ACTIONS_MAX,
@@ -77,6 +84,7 @@ from muster_protocol.agents.entries import TooLarge
 from muster_protocol.agents.expiry import checked_expiry_s
 from muster_protocol.agents.method_calls import ACTION_ATTRIBUTE
 from muster_protocol.agents.offsets import as_datetimes
+from muster_protocol.agents.type_hints import is_model
 from muster_protocol.effects import DeadlineReached, Effect, Notify
 from muster_protocol.errors import LocalError, Refused, UsageError
 from muster_protocol.signals.signal import Router, Signal
@@ -132,8 +140,8 @@ def first_looks(schedules: Sequence[Every], now: float) -> tuple[Schedule, ...]:
 class Agent(Acting):
     """The base class of agents: durable actors that survive the death of their host.
 
-    Declare the state as a `msgspec.Struct` whose fields all have defaults, and mark the methods
-    that others may call with `@muster.action`. `muster run FILE` deploys the class.
+    Declare the state as a `msgspec.Struct` or a pydantic model whose fields all have defaults, and
+    mark the methods that others may call with `@muster.action`. `muster run FILE` deploys it.
 
         class State(msgspec.Struct):
             total: int = 0
@@ -202,6 +210,7 @@ class Agent(Acting):
     failures: Mapping[Any, Target] = _NO_ACTIONS
     """`async` action -> the action that runs when it has finally failed: `{charge: undo}`. That
     action may declare any of the failed one's parameters, and `error: str` and `may_be_done: bool`.
+    After a durable turn, it may also declare `steps: dict[str, str]`, the state of each step.
     """
     readings: Mapping[str, Target] = _NO_ACTIONS
     """Name of a sensor -> the action that gets its readings as arguments."""
@@ -436,6 +445,8 @@ class Agent(Acting):
         defaults = _constraints.defaults(self.action(failed.action).params)
         params = _passed_on(failed.params, self.action(failed.action), to=declared)
         given = {**defaults, **params, "error": error, "may_be_done": failed.may_be_done}
+        if self.action(failed.action).durable:
+            given["steps"] = dict(failed.steps)
         known = {name: given[name] for name in declared.params.__struct_fields__ if name in given}
         return Invoke(declared.name, saved_arguments(self, declared.name, known), failed.call_id)
 
@@ -511,7 +522,7 @@ class Agent(Acting):
     def _on_turn_ended(self, turn: TurnResult, request: int | None) -> tuple[Effect, ...]:
         if turn.too_large is not None:
             raise turn.too_large
-        self.state = msgspec.msgpack.decode(turn.state, type=self.state_schema)
+        self.state = decode_state(turn.state, self.state_schema)
         self.own_entries.encoded.apply(turn.entries, turn.ranges)
         return turn.effects if request is None else (*turn.effects, Reply(request, turn.answer))
 
@@ -614,17 +625,19 @@ class Agent(Acting):
     def _validated(self, state: Any) -> Any:
         raw = msgspec.to_builtins(state) if isinstance(state, msgspec.Struct) else state
         try:
-            return msgspec.convert(raw, self.state_schema)
+            if is_model(type(raw)):
+                return decode_state(encode_state(raw), self.state_schema)
+            return convert_state(raw, self.state_schema)
         except msgspec.ValidationError as error:
             raise StateInvalid(f"state of agent {self.name}: {error}") from error
 
 
 @functools.lru_cache
-def _missing(step: type[msgspec.Struct], target: type[msgspec.Struct]) -> str:
+def _missing(step: type[msgspec.Struct], target: type[msgspec.Struct], is_durable: bool) -> str:
     """A parameter that the action for the failure of a step needs and does not get; "" if there is
     none. An agent with a key is made each time it wakes, and this takes longer than all the rest.
     """
-    given = {*step.__struct_fields__, "error", "may_be_done"}
+    given = {*step.__struct_fields__, "error", "may_be_done", *(["steps"] if is_durable else [])}
     needed = (param.name for param in msgspec.structs.fields(target) if param.required)
     return next((name for name in needed if name not in given), "")
 
@@ -720,7 +733,7 @@ class _Wiring:
     def _check_failure(self, name: str, target: Action) -> None:
         """A mistake here would show only when something has failed."""
         step = self._check_step("failures", name)
-        if missing := _missing(step.params, target.params):
+        if missing := _missing(step.params, target.params, step.durable):
             reason = f"{target.name} needs {missing!r}, which {name} does not have"
             raise UsageError(f"agent {self._agent.name}: failures: {reason}")
 
@@ -734,7 +747,10 @@ class _Wiring:
         return step
 
     def _check_slice(self, skill: Skill) -> None:
-        fields = {f.name: f.type for f in msgspec.structs.fields(self._agent.state_schema)}
+        schema = self._agent.state_schema
+        fields = (
+            {} if is_model(schema) else {f.name: f.type for f in msgspec.structs.fields(schema)}
+        )
         if skill.state_key and fields.get(skill.state_key) is not skill.state_schema:
             raise UsageError(
                 f"agent {self._agent.name}: skill {skill.name} keeps its state in the field "

@@ -184,9 +184,10 @@ def trio_token() -> trio.lowlevel.TrioToken:
     return trio.lowlevel.current_trio_token() if trio.lowlevel.in_trio_run() else _RUN.get().trio
 
 
-async def in_trio(function: Callable[..., Awaitable[T]], *args: Any) -> T:
+async def in_trio(function: Callable[..., Awaitable[T]], *args: Any, cleans_up: bool = True) -> T:
     """Await a function of trio, from trio or from an action that runs with asyncio. Errors and
-    cancellation: as `run`, but nobody waits for the end of a cancelled function."""
+    cancellation: as `run`, but nobody waits for the end of a cancelled function. `cleans_up`: a
+    cancelled action may wait for this call. If not, a virtual clock still counts it as working."""
     if trio.lowlevel.in_trio_run():
         return await function(*args)
     import asyncio
@@ -198,7 +199,7 @@ async def in_trio(function: Callable[..., Awaitable[T]], *args: Any) -> T:
 
     async def work() -> None:
         action_run.trio_calls += 1
-        action_run.is_unwinding = False
+        action_run.is_unwinding &= not cleans_up
         with scope:
             done = await outcome.acapture(function, *args)
             loop.call_soon_threadsafe(ended.put_nowait, done)

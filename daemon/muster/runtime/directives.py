@@ -7,7 +7,7 @@ as the agent does. Periodic actions (`muster.Every`) use `Schedule`.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -40,11 +40,19 @@ class Schedule(Effect):
         muster.Schedule(muster.Invoke("GiveUp", {"job": 7}), 60.0)
 
     `event` must be an `Invoke`, except in the daemon's own components. The timer survives a
-    failover. It cannot be cancelled: let the action check whether it is still needed.
+    failover. A method can cancel it with `muster.cancel`.
     """
 
     event: Any
     delay_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class Cancel(Effect):
+    """Cancel the waiting timers of `action` whose arguments, as given by name, `match`."""
+
+    action: str
+    match: Callable[[Mapping[str, Any]], bool]
 
 
 @dataclass(frozen=True, slots=True)
@@ -199,7 +207,8 @@ class ActionSucceeded:
 @dataclass(frozen=True, slots=True)
 class ActionFailed:
     """An effectful action ended with an error that it declared, after all its retries. `is_last`: a
-    durable agent does not retry it, because its call has ended."""
+    durable agent does not retry it, because its call has ended. `steps`: the state of each step of
+    a durable turn."""
 
     action: str
     error: Exception
@@ -210,11 +219,14 @@ class ActionFailed:
     call_id: str = ""
     params: Mapping[str, Any] = field(default_factory=dict)
     is_last: bool = False
+    steps: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def may_be_done(self) -> bool:
         """It may have taken effect. Only a refusal of the first attempt is clear."""
         has_refused = isinstance(self.error, Refused | UsageError)
+        if any(state != "refused" for state in self.steps.values()):
+            return True
         return self.attempts > 1 or (self.attempts == 1 and not has_refused)
 
 

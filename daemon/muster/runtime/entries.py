@@ -15,6 +15,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import heapq
+import itertools
 import logging
 from collections.abc import Callable, Iterator, MutableMapping
 from typing import Any
@@ -24,7 +25,8 @@ from msgspec.msgpack import decode
 
 from muster.runtime import _constraints
 from muster_protocol.agents import offsets, unknown_fields
-from muster_protocol.agents.entries import BULK_MAX, Entries, TooLarge
+from muster_protocol.agents.call_failures import Unsavable
+from muster_protocol.agents.entries import BULK_MAX, FIRST_KEY, Entries, TooLarge
 from muster_protocol.base.wire.framing import encode, encoded
 from muster_protocol.errors import Refused, UsageError
 from muster_protocol.programs.agent_names import check_key
@@ -131,7 +133,7 @@ class AgentEntries(MutableMapping[str, Any]):
             migrated = self.migrate(offsets.as_datetimes(decode(stored)))
             return encoded(offsets.as_text(migrated, self.kind), "its result")
         except Exception as error:  # a KeyError of the user's code would look like a missing entry
-            raise Refused("failed", f"migrate_entry of the entry {key}: {error!r}") from error
+            raise Unsavable("failed", f"migrate_entry of the entry {key}: {error!r}") from error
 
     def convert_after(self, after: str) -> str | None:
         """Store the next entries as `migrate` converts them, as many as one event may change.
@@ -176,7 +178,7 @@ class AgentEntries(MutableMapping[str, Any]):
             f"this change of the entry {key} would erase fields that this version does not know"
         )
         hint = "add them to `entry_schema`, or convert the entry in `migrate_entry`"
-        raise Refused("unknown-field", f"{reason}, such as {field!r}: {hint}")
+        raise Unsavable("unknown-field", f"{reason}, such as {field!r}: {hint}")
 
     def __setitem__(self, key: str, value: Any) -> None:
         """Errors: Refused; UsageError if no entry can have this key."""
@@ -215,7 +217,7 @@ class AgentEntries(MutableMapping[str, Any]):
             if not isinstance(bound, str | None):
                 raise UsageError(f"the bounds of a range are keys or None, but not {bound!r}")
         self._check_change()
-        return self._delete_range(start or "", stop)
+        return self._delete_range(max(start or "", FIRST_KEY), stop)
 
     def _delete_range(self, start: str, stop: str | None) -> int:
         return self.encoded.delete_range(start, stop)
@@ -233,7 +235,7 @@ class AgentEntries(MutableMapping[str, Any]):
         return key in self.encoded
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self.encoded)
+        return itertools.islice(self.encoded, len(self.encoded.hidden), None)  # those come first
 
     def __len__(self) -> int:
-        return len(self.encoded)
+        return len(self.encoded) - len(self.encoded.hidden)

@@ -14,6 +14,7 @@ import trio
 from muster.runtime._capacity import state_excess
 from muster.runtime.asyncio_actions import in_trio
 from muster_protocol.agents import payloads
+from muster_protocol.agents.call_failures import Unsavable
 from muster_protocol.agents.payloads import Payload
 from muster_protocol.agents.streams import ITEM_BYTES_MAX
 from muster_protocol.base.wire.framing import CannotEncode
@@ -95,8 +96,8 @@ def _encoded(item: Any, action: str, bytes_max: int) -> bytes | Payload:
     try:
         data = payloads.encoded(item, f"an item of {action}", around=2)
     except CannotEncode as error:  # it is not the caller's mistake
-        raise Refused("failed", str(error)) from None
+        raise Unsavable("failed", str(error)) from None
     if len(data) > bytes_max:
         reason = f"an item of {action} has {len(data)} bytes, and {bytes_max} fit"
-        raise Refused("too-large", reason)
+        raise Unsavable("too-large", reason)
     return Payload(data) if isinstance(data, bytes) and len(data) > ITEM_BYTES_MAX else data

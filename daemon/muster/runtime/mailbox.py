@@ -12,11 +12,22 @@ from __future__ import annotations
 import collections
 import heapq
 import itertools
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
 
 from muster.runtime.agent import Agent
-from muster.runtime.directives import Cause, Caused, Fail, RequestId, Schedule, cause_of, with_cause
+from muster.runtime.directives import (
+    Cancel,
+    Cause,
+    Caused,
+    Fail,
+    Invoke,
+    RequestId,
+    Schedule,
+    cause_of,
+    with_cause,
+)
 from muster.runtime.exclusive import conflicts, ends_turn, started_turn
 from muster_protocol.effects import DeadlineReached, Effect, Notify, earliest
 from muster_protocol.errors import LocalError
@@ -27,6 +38,9 @@ TIMERS_MAX: Final = 4_096
 
 class TooManyTimers(LocalError):
     """An agent schedules events faster than they come due. This is a bug in the agent."""
+
+
+_OF_TIMERS: Final = Schedule, Cancel
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -72,6 +86,11 @@ class TimerHeap:
             timer = heapq.heappop(self._heap)
             due.append((timer.event, cause_of(timer.event) or timer.cause))
         return due
+
+    def remove(self, is_cancelled: Callable[[Any], bool]) -> None:
+        """Cancel the timers of these events."""
+        self._heap = [timer for timer in self._heap if not is_cancelled(timer.event)]
+        heapq.heapify(self._heap)
 
     def clear(self) -> None:
         """Cancel all timers."""
@@ -150,12 +169,22 @@ class Mailbox:
 
     def _pass_on(self, event: Any, cause: Cause | None, now: float) -> tuple[Effect, ...]:
         effects = self.agent.handle(event, now=now)
-        if not any(isinstance(effect, Schedule) for effect in effects):
+        if not any(isinstance(effect, _OF_TIMERS) for effect in effects):
             return with_cause(effects, cause)
         for effect in effects:
             if isinstance(effect, Schedule):
                 self._add(effect, cause, now)
-        return with_cause(tuple(e for e in effects if not isinstance(e, Schedule)), cause)
+            elif isinstance(effect, Cancel):
+                self._cancel(effect)
+        return with_cause(tuple(e for e in effects if not isinstance(e, _OF_TIMERS)), cause)
+
+    def _cancel(self, cancel: Cancel) -> None:
+        def is_cancelled(event: Any) -> bool:
+            is_of_action = isinstance(event, Invoke) and event.action == cancel.action
+            return is_of_action and cancel.match(event.params)
+
+        self._timers.remove(is_cancelled)
+        self._waiting = collections.deque(w for w in self._waiting if not is_cancelled(w[0]))
 
     def _add(self, effect: Schedule, cause: Cause | None, now: float) -> None:
         self._timers.add(effect, cause, now)

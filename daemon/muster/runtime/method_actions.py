@@ -23,6 +23,7 @@ import copy
 import functools
 import inspect
 import logging
+import sys
 import typing
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
@@ -35,14 +36,21 @@ from muster.base.introspection import annotations_of, parameters_of, without_ali
 from muster.runtime import _constraints, _inference, generators
 from muster.runtime._capacity import ActionEffects, check_plan
 from muster.runtime._saved_form import SavedForm, copy_of
-from muster.runtime.actions import Action, ActionContext, OtherAgents, SerializationError
+from muster.runtime._saved_steps import Attempt, StepLog
+from muster.runtime.actions import (
+    Action,
+    ActionContext,
+    OtherAgents,
+    SerializationError,
+    given_arguments,
+)
 from muster.runtime.actions import PureActionInvalid as PureActionInvalid
-from muster.runtime.directives import Invoke, Reply, Schedule, TurnResult, is_answer
+from muster.runtime.directives import Cancel, Invoke, Reply, Schedule, TurnResult, is_answer
 from muster.runtime.entries import AgentEntries
 from muster_protocol.agents import values
 from muster_protocol.agents.entries import TooLarge
 from muster_protocol.agents.method_calls import ACTION_ATTRIBUTE, Called, P, Plain
-from muster_protocol.agents.type_hints import is_pydantic_value
+from muster_protocol.agents.type_hints import is_model, is_pydantic_value
 from muster_protocol.base.wire.framing import CannotEncode
 from muster_protocol.effects import Effect, Emit
 from muster_protocol.errors import UsageError
@@ -117,9 +125,8 @@ class Acting:
     ) -> None:
         """Run an action of this agent after `delay_s` seconds, with the given arguments.
 
-        The timer is saved with the state, so it survives a failover. It cannot be cancelled: let
-        the action check whether it is still needed. With a delay of 0, this starts an `async`
-        action from a plain one.
+        The timer is saved with the state, so it survives a failover. `muster.cancel` cancels it.
+        With a delay of 0, this starts an `async` action from a plain one.
 
             self.plan(60.0, Counter.add, amount=2)
 
@@ -138,6 +145,36 @@ class Acting:
         Errors: UsageError in an `async` action that is not `exclusive`.
         """
         Acting.do(self, self.current.forget())
+
+
+def cancel(agent: Acting, action: Any, /, *args: Any, **params: Any) -> None:
+    """Cancel timers that `self.plan` has set, once the running action has succeeded.
+
+        muster.cancel(self, Orders.lapse, order="17")
+
+    This cancels each timer of `action` that has the given arguments; without any, all of them. It
+    is no error if there is none. A planned action that has begun is not cancelled.
+
+    Errors: UsageError in an `async` action that is not `exclusive`, or if the agent has no such
+    action or parameter.
+    """
+    if not isinstance(agent, Acting):
+        raise UsageError("muster.cancel takes the agent first: muster.cancel(self, ACTION, ...)")
+    called = Called(action, args, params)
+    target: Action = typing.cast("Any", agent).action(called.name)
+    if unknown := [name for name in called.params if name not in target.params.__struct_fields__]:
+        raise UsageError(f"action {target.name}: unknown parameter {unknown[0]!r}")
+    wanted = values.as_sent(called.params)
+
+    def match(planned: Mapping[str, Any]) -> bool:
+        try:
+            typed = target.validate(planned, allow_unknown=True)
+        except UsageError:  # an earlier version has planned it
+            return not wanted
+        given = given_arguments(typed)
+        return bool(values.as_sent({name: given.get(name) for name in wanted}) == wanted)
+
+    Acting.do(agent, Cancel(target.name, match))
 
 
 def declared(kind: type, base: type, names: Mapping[str, Any]) -> dict[str, Action]:
@@ -173,9 +210,14 @@ def state_type(kind: type, names: Mapping[str, Any]) -> type[msgspec.Struct] | N
     schema = _types(stated, place, names)["state"]
     if typing.get_origin(schema) is not None:
         raise UsageError(f"{place}: its type must be a msgspec.Struct, without type arguments")
-    if not (isinstance(schema, type) and issubclass(schema, msgspec.Struct)):
-        raise UsageError(f"{place}: its type must be a msgspec.Struct")
-    return schema
+    if is_model(schema):
+        with _checking_types(place):
+            values.check_annotations(schema)
+        if issubclass(schema, sys.modules["pydantic"].RootModel):
+            raise UsageError(f"{place}: a state needs named fields, so it cannot be a RootModel")
+    elif not (isinstance(schema, type) and issubclass(schema, msgspec.Struct)):
+        raise UsageError(f"{place}: its type must be a msgspec.Struct or a pydantic model")
+    return typing.cast("type[msgspec.Struct]", schema)
 
 
 def _completed(action: Action, method: Any, place: str, names: Mapping[str, Any]) -> Action:
@@ -293,6 +335,9 @@ def _as_effectful(method: Callable[..., Any], action: Action) -> Callable[..., A
         agent = copy.copy(context.instance)
         _begin(agent, state, context, None)
         reply = await call(agent, params)
+        if not isinstance(state, msgspec.Struct):
+            vars(state).update(vars(agent.state))
+            return reply
         for name, value in msgspec.structs.asdict(agent.state).items():
             msgspec.structs.force_setattr(state, name, value)  # `attempt` warns of lost changes
         return reply
@@ -304,8 +349,11 @@ def _as_effectful(method: Callable[..., Any], action: Action) -> Callable[..., A
         # A retry gets the same `state`, and must not see what this try has done to it.
         own_state = copy_of(state)
         _begin(agent, own_state, replace(context, entries=entries), effects)
+        turn = call(agent, params)
+        if action.durable:
+            turn = Attempt(context.steps or StepLog(agent.name, context.call_id, {})).run(turn)
         try:
-            reply = await call(agent, params)
+            reply = await turn
         except TooLarge as error:  # it fails like a turn whose end cannot be saved
             return TurnResult(None, b"", {}, (), too_large=error)
         try:

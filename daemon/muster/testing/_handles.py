@@ -43,6 +43,7 @@ class _Client:
             fields.get("session") or "",
             fields.get("since"),
             fields["prefer"],
+            request_id=fields.get("request_id", ""),
         )
         return self.send(step, fields["within_s"], to_all=to_all)
 
@@ -56,6 +57,9 @@ class _AsyncHandle(agents.AsyncAgentOf):
         wait_s = self._wait_s(timeout_s)
         if not (isinstance(wait_s, int | float) and wait_s >= 0):
             raise BadRequest(f"timeout_s is a number of seconds above 0, but not {wait_s!r}")
+        if self._options:
+            send = functools.partial(self._client.send, to_all=False)
+            return lambda step: send(msgspec.structs.replace(step, **self._options), wait_s)
         return lambda step: self._client.send(step, wait_s, to_all=options.get("to_all", False))
 
 
@@ -69,7 +73,7 @@ class AgentOf(_AsyncHandle):
         name and the timeout."""
         super().__init__(_Client(send, settles=True), *handle)
         self._settling = settling
-        self._streams = _AsyncHandle(_Client(send, settles=False), *handle)
+        self._unsettled = _Client(send, settles=False)
 
     def _stream(self, called: Called, timeout_s: float | None) -> AsyncGenerator[Any]:
         async def items() -> AsyncGenerator[Any]:
@@ -79,7 +83,9 @@ class AgentOf(_AsyncHandle):
                     yield item
             await settle()
 
-        stream = self._streams._stream(called, timeout_s)  # noqa: SLF001 (the same class)
+        unsettled = _AsyncHandle(self._unsettled, self._name, self._timeout_s)
+        unsettled._options = self._options  # noqa: SLF001 (the same class)
+        stream = unsettled._stream(called, timeout_s)  # noqa: SLF001 (as above)
         return items()
 
 
@@ -91,7 +97,7 @@ class BlockingAgentOf(agents.AgentOf):
     ) -> None:
         super().__init__(_Client(send, settles=True), *handle)
         self._settling = settling
-        self._streams = agents.AgentOf(_Client(send, settles=False), *handle)
+        self._unsettled = _Client(send, settles=False)
 
     def stream(
         self, action: Any, /, *args: Any, timeout_s: Any = None, **params: Any
@@ -103,7 +109,9 @@ class BlockingAgentOf(agents.AgentOf):
             yield from stream
             settle()
 
-        stream = self._streams.stream(action, *args, timeout_s=timeout_s, **params)
+        unsettled = agents.AgentOf(self._unsettled, self._name, self._timeout_s)
+        unsettled._options = self._options  # noqa: SLF001 (the same class)
+        stream = unsettled.stream(action, *args, timeout_s=timeout_s, **params)
         return items()
 
 

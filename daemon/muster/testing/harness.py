@@ -22,7 +22,8 @@ import trio.testing
 
 from muster.base.world import SeededEntropy
 from muster.runtime import asyncio_actions
-from muster.runtime._saved_form import saved_arguments
+from muster.runtime._saved_form import convert_state, saved_arguments
+from muster.runtime._saved_steps import StepLog
 from muster.runtime.actions import Action, ActionContext, OtherAgents, action, checked_timeout
 from muster.runtime.agent import Agent
 from muster.runtime.bus import Bus
@@ -153,7 +154,7 @@ class _Mailbox(Mailbox):
 
     def _forget(self) -> None:
         """Go back to the state with which each agent of this class begins."""
-        self.agent.state = msgspec.convert({}, self.agent.state_schema)
+        self.agent.state = convert_state({}, self.agent.state_schema)
         self.agent.own_entries.encoded.forget()
         self._timers.clear()
 
@@ -204,7 +205,8 @@ class _Host(AgentHost):
 
     def _surrounded(self, context: ActionContext) -> ActionContext:
         context = replace(context, outlet=self._outlets.get(context.call_id))
-        return replace(context, cluster=_Peers(self.peers))
+        steps = StepLog(context.agent, context.call_id, {})
+        return replace(context, cluster=_Peers(self.peers), steps=steps)
 
 
 class AgentHarness(Scenario):

@@ -19,7 +19,7 @@ from muster_protocol.agents.planned import FORGET, RETRY
 from muster_protocol.base import features
 from muster_protocol.base.wire.framing import CannotEncode, encoded
 from muster_protocol.control import programs as p
-from muster_protocol.errors import OutcomeUnknown, Refused
+from muster_protocol.errors import OutcomeUnknown, Refused, UsageError
 
 if TYPE_CHECKING:
     from muster.agents.caller import AgentCaller, OutcomeOrRetry
@@ -69,12 +69,16 @@ class AgentHandlers(Handlers[AgentHandlerContext]):
                 takes_blobs=params.takes_blobs and has_blobs,
                 trace_context=trace_context.checked(params.trace_context),
                 defer_after_s=link.defer_after_s(params.within_s, may_defer=params.may_defer),
+                request_id=params.request_id,
+                id_is_optional=params.id_is_optional,
             )
             deadline = now + params.within_s
             rights = ask.caller.rights
             if calling is None:
                 reason = "the component `calling` is switched off on this node"
                 ask.answer(Refused("unsupported", reason))
+            elif params.request_id and params.to_all:
+                ask.answer(UsageError("a request id belongs to one instance: name that"))
             elif params.action == FORGET:
                 ask.answer(functools.partial(self._forget, calling, call, rights, deadline))
             elif params.to_all:

@@ -24,10 +24,10 @@ from muster.agents.stored import migration, reloads, sizes, tasks, transfer
 from muster.agents.stored.access import AgentStore
 from muster.control.requests import Caller, Handlers
 from muster.store.handlers.stored_records import StoredRecords, consistency_of, require_feature
-from muster_protocol.agents import link
-from muster_protocol.agents.entries import PURGE_MARKER
+from muster_protocol.agents import journal, link
+from muster_protocol.agents.entries import FIRST_KEY
 from muster_protocol.agents.offsets import as_shown
-from muster_protocol.agents.planned import RESET, PlannedAction, planned_in, without
+from muster_protocol.agents.planned import DURABLE, RESET, PlannedAction, planned_in, without
 from muster_protocol.agents.state import APARTS, SAVED_STATES, STATE_BYTES_MAX, SavedState
 from muster_protocol.base import features
 from muster_protocol.base.wire.framing import encode
@@ -50,6 +50,12 @@ from muster_protocol.store.commands import Done, List, Operation, StoreResult
 
 EXPORT_PATIENCE_S: Final = 30.0
 EXPORT_RETRY_INTERVAL_S: Final = 0.5
+
+BEFORE_FIRST_KEY: Final = "\x1f"
+"""All hidden entries come before this key, and all others after it."""
+
+STEPS_SHOWN: Final = 2_000
+"""The saved steps in one reply, which has to fit a frame."""
 
 
 class StateHandlers(Handlers[AgentHandlerContext]):
@@ -143,9 +149,10 @@ class StateHandlers(Handlers[AgentHandlerContext]):
         entries = {
             each.key[start:]: each.value for each in await records.list_prefix(entries_of(agent))
         }
-        entries.pop(PURGE_MARKER, None)
+        hidden = {key: entries.pop(key) for key in list(entries) if key < FIRST_KEY}
         planned = planned_in(called_name(agent), saved)
         schedules = [(t.due_wall, t.action, t.params) for t in saved.timers if t.period_s]
+        schedules = [each for each in schedules if each[1] != journal.EXPIRE]
         waiting = [each for each in planned if not (each.has_begun or each.is_used_up)]
         return p.StateResult(
             name=params.name,
@@ -156,7 +163,7 @@ class StateHandlers(Handlers[AgentHandlerContext]):
             timers=schedules
             + [(t.due_wall, t.timer.action, as_shown(t.timer.params)) for t in waiting],
             apart=_apart_state(apart.value) if apart is not None else None,
-            planned=[_planned_row(each) for each in planned],
+            planned=_planned_rows(planned, hidden),
             entries=len(entries),
             entries_size=sum(len(key.encode()) + len(value) for key, value in entries.items()),
         )
@@ -165,7 +172,7 @@ class StateHandlers(Handlers[AgentHandlerContext]):
         name = params.name
         start = entries_of(_full_name(self._node, await self._whole_program(name), name))
         records = StoredRecords(self._node)
-        after = start + params.after if params.after else ""
+        after = start + max(params.after, BEFORE_FIRST_KEY)
         page = await records.execute(List(start + params.prefix, after))
         assert isinstance(page, Done), "a listing always succeeds"
         rows = [
@@ -173,7 +180,6 @@ class StateHandlers(Handlers[AgentHandlerContext]):
                 key=each.key[len(start) :], value=as_shown(msgspec.msgpack.decode(each.value))
             )
             for each in page.entries
-            if each.key != start + PURGE_MARKER
         ]
         return p.EntriesResult(entries=rows, next=rows[-1].key if page.more else "")
 
@@ -269,6 +275,20 @@ def _apart_state(value: bytes) -> p.ApartState:
     )
 
 
+def _planned_rows(planned: list[PlannedAction], hidden: dict[str, bytes]) -> list[p.PlannedRow]:
+    """Durable turns share the space for steps. Each shows its newest ones."""
+    shown = max(1, STEPS_SHOWN // max(1, sum(each.turn == DURABLE for each in planned)))
+    rows = []
+    for each in planned:
+        steps = journal.steps_in(hidden, journal.turn_of(each)) if each.turn == DURABLE else {}
+        newest = [
+            p.StepRow(name=name, state=step.state, key=step.key) for name, step in steps.items()
+        ]
+        row = _planned_row(each)
+        rows.append(msgspec.structs.replace(row, steps=newest[-shown:], step_count=len(steps)))
+    return rows
+
+
 def _planned_row(planned: PlannedAction) -> p.PlannedRow:
     state = "failed" if planned.is_used_up else "waiting"
     if planned.has_begun:
@@ -282,6 +302,7 @@ def _planned_row(planned: PlannedAction) -> p.PlannedRow:
         failures=planned.failures,
         why=planned.why,
         tries=planned.tries,
+        is_parked=planned.is_parked,
     )
 
 

@@ -10,6 +10,8 @@ The first rule that applies:
 6. The gate knows its reply, or that it may have been done: it gets that answer again.
 7. It is new, and the agent runs it.
 
+A call that repeats a durable turn skips the rules 4 to 6: `DurableTurns` answers it.
+
 A call of a `read_only` action is never recorded. Each attempt is new, also one that is a question.
 """
 
@@ -63,6 +65,8 @@ class Admission:
         self._join_step = join_step
         self.waited_s: Callable[[Respond], float] = lambda _: 0.0
         """For how long this caller's call has been in the process."""
+        self.repeats_turn: Callable[[AgentCall], bool] | None = None
+        """Tells whether a call repeats a durable turn; None if the agent can have none."""
 
     def admit(self, called: Called, now: float) -> Admitted | None:
         """Apply the rules. None: the caller has its reply, or waits for earlier work."""
@@ -73,12 +77,14 @@ class Admission:
         if (call.since is not None or call.is_question) and self._is_read_only(call):
             call = msgspec.structs.replace(call, since=None, is_question=False)
         id_ = CallId(call.session, call.request, call.since)
-        recorded = self._look_up(id_)
-        outcome = self._immediate_outcome(call, caller, is_new=recorded is None)
+        repeats_turn = self.repeats_turn is not None and self.repeats_turn(call)
+        recorded = None if repeats_turn else self._look_up(id_)
+        is_new = recorded is None and not repeats_turn
+        outcome = self._immediate_outcome(call, caller, is_new=is_new)
         if outcome is not None:
             caller(CallReply(0, encode(outcome)))
             return None
-        must_wait = recorded is None and self._queue.must_wait(called)
+        must_wait = is_new and self._queue.must_wait(called)
         if must_wait and call_id(call) not in self._planned_ids:
             self._queue.hold(called, received_at=now - self.waited_s(caller))
             return None

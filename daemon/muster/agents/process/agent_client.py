@@ -37,6 +37,7 @@ from muster.client.bursts import Age, Bursts
 from muster.client.errors import TimedOut
 from muster.client.large_calls import ChunkedCall, arguments
 from muster.client.streamed_calls import LEAVE_TIMEOUT_S, StreamedCall
+from muster.runtime._saved_steps import STEP_KEY
 from muster.runtime.actions import NO_OTHERS, OtherAgent, OtherAgents, checked_timeout
 from muster.runtime.asyncio_actions import in_trio
 from muster.runtime.tracing import TRACE
@@ -102,9 +103,14 @@ class AgentClient(OtherAgents):
         self._blobs = blobs
         self._trace_id = TRACE.get()
         self._id = call_id or os.urandom(16).hex()
-        self._call_counts: Counter[bytes] = Counter()
-        """The calls of this try, by their digests."""
+        self._call_counts: Counter[tuple[str, bytes]] = Counter()
+        """The calls of this try, by their origins and digests."""
         self._bursts = Bursts(TrioBackend(None))
+
+    def _origin(self) -> str:
+        """The id from which that of a call is derived. A saved step numbers its own calls, because
+        a rerun skips those of finished steps. Call this in the action's own task."""
+        return STEP_KEY.get() or self._id
 
     def agent(self, name: str, key: str = "", *, timeout_s: float | None = None) -> OtherAgent:
         """An agent of this cluster."""
@@ -138,14 +144,21 @@ class AgentClient(OtherAgents):
     ) -> Any:
         """Call an agent. A large reply may be a `Payload`."""
         with _spans.NO_SPAN if name == SHARED else _spans.of_call(name, action) as span:
-            return await in_trio(self._call, name, action, params, span.context, timeout_s)
+            call = functools.partial(self._call, self._origin())
+            return await in_trio(call, name, action, params, span.context, timeout_s)
 
     async def _call(
-        self, name: str, action: str, params: dict[str, Any], context: str, timeout_s: float
+        self,
+        origin: str,
+        name: str,
+        action: str,
+        params: dict[str, Any],
+        context: str,
+        timeout_s: float,
     ) -> Any:
         bytes_max = CALL_BYTES_MAX if name == SHARED else BLOB_BYTES_MAX
         payload = arguments(name, action, params, bytes_max)
-        session, send = self._begin(name, action, payload, timeout_s)
+        session, send = self._begin(origin, name, action, payload, timeout_s)
         call = ChunkedCall(name, action, payload, session, self._blobs, context)
         try:
             return _answer(await call.run_async(send))
@@ -154,9 +167,8 @@ class AgentClient(OtherAgents):
 
     def stream(self, name: str, called: Called, timeout_s: float) -> AsyncGenerator[Any]:
         """Errors: as `call`."""
-        session, send = self._begin(
-            name, called.name, arguments(name, called.name, called.params, copy=False), timeout_s
-        )
+        payload = arguments(name, called.name, called.params, copy=False)
+        session, send = self._begin(self._origin(), name, called.name, payload, timeout_s)
 
         async def request(step: Step) -> CallOutcome:
             try:
@@ -181,7 +193,12 @@ class AgentClient(OtherAgents):
         return call.async_items(request, functools.partial(in_trio, leave))
 
     def _begin(
-        self, name: str, action: str, payload: bytes | payloads.Payload, timeout_s: float
+        self,
+        origin: str,
+        name: str,
+        action: str,
+        payload: bytes | payloads.Payload,
+        timeout_s: float,
     ) -> tuple[str, Callable[[Step], Awaitable[CallOutcome]]]:
         """The session of a new call, and the function that sends its requests. Errors: Refused."""
         first, *rest = (payload,) if isinstance(payload, bytes) else payload.plain_parts()
@@ -189,14 +206,17 @@ class AgentClient(OtherAgents):
         for part in rest:
             whole.update(part)
         digest = whole.digest()
-        self._call_counts[digest] += 1
+        self._call_counts[origin, digest] += 1
         if self._above.count(digest) >= CIRCLES_MAX:
             raise Refused("circle", f"{name} {action} waits for itself: agents call in a circle")
-        id_ = encode((self._id, digest, self._call_counts[digest]))
+        id_ = encode((origin, digest, self._call_counts[origin, digest]))
         session = hashlib.blake2b(id_, digest_size=16).hexdigest()
 
         async def send(step: Step) -> CallOutcome:
-            attempt = functools.partial(self._send, step.as_call((*self._above, digest)), Age())
+            call = step.as_call((*self._above, digest))
+            if origin != self._id:  # a parked turn may repeat its step hours later
+                call = replace(call, request_id=session, id_is_optional=True)
+            attempt = functools.partial(self._send, call, Age())
             return await self._bursts.call(step.agent, step.action, timeout_s, attempt)
 
         return session, send

@@ -17,6 +17,7 @@ Each part owns its state and keeps one invariant. It gets the parts that it uses
 * `Admission`: a call reaches the agent only if it is neither open nor recorded in the gate.
 * `EventRunner`: a planned action stays until its outcome is known, and runs again only if that is
   safe.
+* `DurableTurns`: a durable turn has one outcome, which each repetition of its call gets.
 * `Transactions`: an event changes state, entries and plans together, or not at all.
 * `EncodedState`: it is the state after the last event that has succeeded.
 * `Plans`, with `Schedules` and a `TimerHeap`: all timers can be rebuilt from what is saved.
@@ -39,8 +40,9 @@ from typing import Any, Final
 import msgspec
 
 from muster.agents.process.admission import Admission, call_id
+from muster.agents.process.durable_turns import DurableTurns, SaveStep, StopsSoon
 from muster.agents.process.encoded_state import EncodedState
-from muster.agents.process.event_runner import ActionEnded, EventRunner
+from muster.agents.process.event_runner import SLOT_RETRY_INTERVAL_S, ActionEnded, EventRunner
 from muster.agents.process.event_traces import with_tracebacks
 from muster.agents.process.in_flight import InFlightActions
 from muster.agents.process.large_values import LargeValues
@@ -54,8 +56,9 @@ from muster.runtime.agent import Agent
 from muster.runtime.directives import Asked, Caused, Fail, Forget, Invoke, Reply, RunAction, Started
 from muster.runtime.mailbox import TIMERS_MAX, TimerHeap
 from muster.runtime.tracing import as_cause
-from muster_protocol.agents.entries import ENTRIES_BYTES_MAX, ENTRIES_MAX, SaveBegins
+from muster_protocol.agents.entries import ENTRIES_BYTES_MAX, ENTRIES_MAX, FIRST_KEY, SaveBegins
 from muster_protocol.agents.gate import Gate, Output
+from muster_protocol.agents.journal import Journal, call_id_of, turn_of
 from muster_protocol.agents.linger import Linger, LingerEnds
 from muster_protocol.agents.link import (
     AgentCall,
@@ -68,7 +71,7 @@ from muster_protocol.agents.link import (
 from muster_protocol.agents.model_bytes import has_bytes
 from muster_protocol.agents.ownership import Alone, NotSaved, Saved
 from muster_protocol.agents.payloads import Payload
-from muster_protocol.agents.planned import FORGET, MIGRATE, RESET, RETRY
+from muster_protocol.agents.planned import CALLED, FORGET, MIGRATE, RESET, RETRY, PlannedAction
 from muster_protocol.agents.state import STATE_BYTES_MAX, SavedReply, SavedTimer
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.effects import DeadlineReached, Effect, Notify, earliest
@@ -85,6 +88,9 @@ CRASH_BACKOFF_S: Final = 64.0
 takes calls. Meanwhile, the failure is saved. After 60 s, an agent's earlier crashes no longer count
 (`scheduler.instances`), so it is not given up, however many planned actions crash it."""
 
+EARLY_S: Final = 1.0
+"""A timer may fire a little early by the wall clock."""
+
 ALONE_NOTICE: Final = {"text": "no quorum: its answers leave before they are saved"}
 
 REASON_LENGTH_MAX: Final = 10_000
@@ -94,6 +100,9 @@ _Answer = Reply | Fail
 
 _EVEN_IF_FULL: Final = Saved, NotSaved, DeadlineReached
 """The events that are handled while the next save is full."""
+
+_OF_TURNS: Final = SaveStep, StopsSoon, DeadlineReached
+"""The events that an open durable turn may need."""
 
 
 class DurableMailbox:
@@ -133,8 +142,23 @@ class DurableMailbox:
             in_flight=self.in_flight,
             wall=wall,
         )
-        transactions = Transactions(
-            agent, calls, state=self._state, plans=self.plans, in_flight=self.in_flight, wall=wall
+        self._journal = Journal(self._entries, lambda: {*map(turn_of, self.turns.planned())})
+        transactions = self.transactions = Transactions(
+            agent,
+            calls,
+            state=self._state,
+            plans=self.plans,
+            in_flight=self.in_flight,
+            journal=self._journal,
+            wall=wall,
+        )
+        self.turns: DurableTurns = DurableTurns(
+            agent,
+            journal=self._journal,
+            transactions=transactions,
+            plans=self.plans,
+            calls=calls,
+            wall=wall,
         )
         self.runner = EventRunner(
             agent,
@@ -145,6 +169,7 @@ class DurableMailbox:
             in_flight=self.in_flight,
             queue=self.queue,
             calls=self.calls,
+            turns=self.turns,
             wall=wall,
         )
         self.admission = Admission(
@@ -156,6 +181,11 @@ class DurableMailbox:
             look_up=gate.look_up,
             join_step=self.runner.join_step,
         )
+        if self.turns.names:
+            self.turn.is_reserved = lambda: self.plans.open_turn is not None
+            self.turn.repeats_turn = self.admission.repeats_turn = self.turns.knows
+        self.is_draining = False
+        """Its shard stops, so `turns.is_paused` may hold calls of `async` actions back."""
         self.linger = Linger()
         self.is_closing = False
         """Answer new calls with `NotHere`, so that their callers look for the agent's next host."""
@@ -179,13 +209,24 @@ class DurableMailbox:
 
     @property
     def deadline(self) -> float | None:
+        if self._entries.hidden and (waiting := self._waiting_turn) is not None:
+            due_at = max(waiting.due_wall - self.plans.wall_time(0.0), self._backoff_until)
+            return None if self._entries.is_save_full else due_at
         due = self._backoff_until if self._has_unsaved_plans else self._next_due()
         if due is None or self._entries.is_save_full or self.turn.holds_timers:
             return None  # the end of the save, or of the turn, comes first
         return max(due, self._backoff_until)
 
     def _next_due(self) -> float | None:
-        return earliest(self._timers.next_due, self.agent.deadline)
+        due = earliest(self._timers.next_due, self.agent.deadline)
+        if self._entries.hidden and (expiry := self._journal.due_wall) is not None:
+            return earliest(due, expiry - self.plans.wall_time(0.0))
+        return due
+
+    @property
+    def _waiting_turn(self) -> PlannedAction | None:
+        """The durable turn that is between two attempts. Until its end, no other timer fires."""
+        return None if self.turn.action else self.plans.open_turn
 
     @property
     def due_wall(self) -> float | None:
@@ -196,13 +237,13 @@ class DurableMailbox:
     @property
     def problem(self) -> str:
         """The agent's problem, for operators; "" if all is well."""
-        return self._lasting_problem or self.agent.own_entries.problem
+        return self._lasting_problem or self.plans.problem or self.agent.own_entries.problem
 
     @property
     def _lasting_problem(self) -> str:
-        """A problem that keeps a keyed agent awake. An unreadable entry does not, because all keys
-        may have one, and they would fill the memory."""
-        problem = self.plans.problem or self.agent.own_trouble or nearly_full(self._usage())
+        """A problem that keeps a keyed agent awake. A parked turn or an unreadable entry does not,
+        because all keys may have one, and they would fill the memory."""
+        problem = self.plans.lasting_problem or self.agent.own_trouble or nearly_full(self._usage())
         until = self.plans.wall_time(self._backoff_until)
         if self._wall() >= until or self._next_due() is None:
             return problem
@@ -227,6 +268,7 @@ class DurableMailbox:
             self.calls
             or not self.queue.is_empty
             or self.in_flight.has_planned
+            or self.plans.open_turn
             or self._lasting_problem
         )
 
@@ -236,9 +278,7 @@ class DurableMailbox:
         """The id from which those of an action's calls to other agents are derived. All actions of
         a chain have the same `call_id`, and each makes calls of its own."""
         planned = self.plans.get(call_id)
-        if planned is None or not planned.follows:
-            return call_id
-        return f"{call_id}/{planned.timer.action}/{planned.timer.due_wall}"
+        return call_id if planned is None else planned.own_id
 
     def end(self) -> None:
         """The agent has ended. Its callers retry the open calls, and the agent's next run knows
@@ -287,12 +327,14 @@ class DurableMailbox:
 
     def _add_to_backlog(self, event: Any) -> None:
         """Hold an event back until the next save has capacity for what it may change."""
-        if len(self._backlog) < CALLS_MAX or isinstance(event, ActionEnded):
+        if len(self._backlog) < CALLS_MAX or isinstance(event, ActionEnded | SaveStep):
             self._backlog.append(event)
         elif isinstance(event, Called):
             event.caller(CallReply(0, encode(OVERLOADED)))
 
     def _dispatch(self, event: Any, now: float) -> tuple[Effect, ...]:
+        if isinstance(event, _OF_TURNS) and (effects := self._run_turn(event, now)) is not None:
+            return effects
         if self.turn.blocks(event):
             self.turn.hold(event)
             if isinstance(event, Called):
@@ -326,25 +368,63 @@ class DurableMailbox:
             self.plans.resume(now, is_start=True)
         return self._run(event, now)
 
+    def _run_turn(self, event: Any, now: float) -> tuple[Effect, ...] | None:
+        """Handle an event of the open durable turn, which never waits for it. None: it is none."""
+        if isinstance(event, SaveStep):
+            return self._gated(self.turns.put_step(event))
+        if isinstance(event, StopsSoon):
+            if self.turn.action:
+                self.turns.spare_attempt()
+            return self._gated(())
+        if (waiting := self._waiting_turn) is None:
+            if self._entries.hidden and not self.turn.action:
+                self._expire_receipts()
+            return None
+        if (due := self.deadline) is None or now < due:
+            return ()
+        if (clock_change := self.plans.follow_clock(now)) is not None:
+            self.gate.clock_was_set(clock_change)
+        effects = () if self.turns.is_paused() else self._run(waiting, now)
+        if self.plans.is_current(waiting):  # it has got no slot
+            self._backoff_until = now + SLOT_RETRY_INTERVAL_S
+        return effects
+
+    def _expire_receipts(self) -> None:
+        due = self._journal.due_wall
+        if due is not None and due <= self._wall() + EARLY_S and not self._entries.is_save_full:
+            self._journal.expire(self._wall())
+            self._entries.commit()
+
     def _run(self, event: Any, now: float) -> tuple[Effect, ...]:
         """Let the agent handle an event, and pass the results to the gate."""
         effects = self.runner.handle(event, now)
         others = [effect for effect in effects if not isinstance(_bare(effect), Forget)]
         if len(others) < len(effects):
-            self._reset(now)
+            others += self._reset(now, keeps_receipts=True)
         return self._gated(others)
 
-    def _reset(self, now: float) -> None:
-        """Give the agent its initial state, without entries and planned actions."""
+    def _reset(self, now: float, *, keeps_receipts: bool) -> tuple[Effect, ...]:
+        """Give the agent its initial state, without entries and planned actions. Without its
+        receipt, a repeated request would run again."""
+        turns = self.turns.planned()
         self._state.restore(self._blank)
-        self._entries.forget()
         self.plans.rebuild((), now)
+        answers = self.turns.drop(turns)
+        if keeps_receipts and self._entries.hidden:
+            self._entries.delete_range(FIRST_KEY, None)
+            self._entries.commit()
+        else:
+            self._entries.forget()
+        return answers
 
     # --- calls --------------------------------------------------------------------------------
 
     def _receive_call(self, called: Called, now: float) -> tuple[Effect, ...]:
         call = called.call
         if self.is_closing or self.over.pop((call.session, call.request), False):
+            called.caller(NotHere(0))
+            return ()
+        if self.is_draining and self._is_held_back(call):
             called.caller(NotHere(0))
             return ()
         admitted = self.admission.admit(called, now)
@@ -356,6 +436,10 @@ class DurableMailbox:
             return self._run_call(call, admitted.request, now)
         # A repeated answer also waits in the gate: what it reveals may not be saved yet.
         return self._gated((SendAnswer(admitted.request, _repeated_reply(admitted.recorded)),))
+
+    def _is_held_back(self, call: AgentCall) -> bool:
+        is_async = self.in_flight.group_of(call.action) is not None
+        return is_async and self.turns.is_paused() and not self.calls.is_open(call)
 
     def _run_call(self, call: AgentCall, request: int, now: float) -> tuple[Effect, ...]:
         if (cycle := self.turn.cycle(call)) is not None:
@@ -372,14 +456,24 @@ class DurableMailbox:
         except (UsageError, RemoteError) as error:
             return self._gated((SendAnswer(request, _failure(error)),))
         if call.action in (RETRY, FORGET):
-            return self._gated((self._run_decision(call.action, params, request, now),))
+            turns = self.turns.planned()
+            answer = self._run_decision(call.action, params, request, now)
+            return self._gated((answer, *self.turns.drop(turns)))
         if call.action == RESET:
-            self._reset(now)
-            return self._gated((Reply(request),))
+            return self._gated((Reply(request), *self._reset(now, keeps_receipts=False)))
         if call.action == MIGRATE:
             return self._run_migration(params, request)
-        invoke = Invoke(call.action, params, call_id(call))
-        return self._run(Asked(request, invoke, as_cause(trace_of(call), call.trace_context)), now)
+        cause = as_cause(trace_of(call), call.trace_context)
+        if call.action not in self.turns.names:
+            return self._run(Asked(request, Invoke(call.action, params, call_id(call)), cause), now)
+        if (answers := self.turns.admit(call, params, request)) is not None:
+            return self._gated(answers)
+        invoke = Invoke(call.action, params, call_id_of(call))
+        effects = self._run(Asked(request, invoke, cause), now)
+        self.turns.join(call, request)
+        for repeat in self.turn.pop_repeats():
+            effects += self._dispatch(repeat, now)
+        return effects
 
     def _from_json(self, action: str, params: dict[str, Any]) -> Any:
         """The arguments, with the base64 in their models decoded. Errors: UsageError."""
@@ -435,6 +529,8 @@ class DurableMailbox:
                 answered.add(bare.request)
                 outputs.append(self._answer_output(bare))
         timers = self.plans.saved()
+        if self._entries.hidden:
+            timers += self._journal.timers()
         self._has_unsaved_plans = False
         # A new agent with a key is not in the store, and one that has ended leaves it.
         is_blank = self.agent.keyed and self._state.value == self._blank and not self._entries
@@ -463,9 +559,13 @@ class DurableMailbox:
         """Any other effect. The gate records a call that starts what must not start twice."""
         if not isinstance(bare, RunAction) or bare.request is None:
             return Output(effect)
-        # A step goes on by itself, so its call must not begin it again.
-        may_repeat = self.agent.action(bare.action).may_repeat and bare.call_id not in self.plans
-        return Output(effect, None if may_repeat else self.calls.id_of(bare.request))
+        # A step goes on by itself, so its call must not begin it again. A durable turn's receipt
+        # sees to that.
+        declared = self.agent.action(bare.action)
+        planned = self.plans.get(bare.call_id)
+        may_repeat = declared.may_repeat and (planned is None or planned.turn == CALLED)
+        is_recorded = not (may_repeat or declared.durable)
+        return Output(effect, self.calls.id_of(bare.request) if is_recorded else None)
 
     def _resume_saving(self, now: float) -> tuple[Effect, ...]:
         """Let the next save begin, unless it should wait for more callers."""
@@ -487,19 +587,24 @@ class DurableMailbox:
         for effect in dropped:
             if isinstance(effect, RunAction):
                 self.in_flight.cancel(effect)
+            elif isinstance(effect, SaveStep):
+                effect.ended.set()  # its attempt tries again
         self._backoff_until = now + REFUSED_SAVE_BACKOFF_S
         self.plans.rebuild(saved.timers, now)
-        self._has_unsaved_plans = self.plans.saved() != saved.timers
+        never_begun = self.turns.rolled_back(now)
+        self._has_unsaved_plans = (*self.plans.saved(), *self._journal.timers()) != saved.timers
         effects: list[Effect] = [Notify("agent.not-saved", Severity.ERROR, {"reason": reason})]
-        for effect in dropped:
-            if not isinstance(effect, SendAnswer | RunAction) or effect.request is None:
-                continue
-            if effect.request in self.calls:
-                effects.append(SendAnswer(effect.request, self._unsaved(effect.request, reason)))
+        asked = [each.request for each in dropped if isinstance(each, SendAnswer | RunAction)]
+        for request in dict.fromkeys((*asked, *never_begun)):
+            if request is not None and request in self.calls:
+                outcome = self._unsaved(request, reason, has_begun=request not in never_begun)
+                effects.append(SendAnswer(request, outcome))
         return tuple(effects)
 
-    def _unsaved(self, request: int, reason: str) -> bytes:
-        """The reply to a call whose save was refused."""
+    def _unsaved(self, request: int, reason: str, *, has_begun: bool) -> bytes:
+        """The reply to a call whose save was refused. `has_begun`: if it is a durable turn."""
+        if has_begun and self.calls.target_of(request)[1] in self.turns.names:
+            return _failure(OutcomeUnknown(f"the turn goes on once it can be saved: {reason}"))
         recorded = self.gate.look_up(self.calls.id_of(request))
         if recorded is not None:
             return _repeated_reply(recorded)

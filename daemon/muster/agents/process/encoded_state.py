@@ -6,9 +6,8 @@ So only the encoded form shows a change, and only it can undo one.
 
 from __future__ import annotations
 
-import msgspec
-
 from muster.runtime import _constraints
+from muster.runtime._saved_form import decode_state
 from muster.runtime.agent import Agent
 
 
@@ -34,5 +33,5 @@ class EncodedState:
 
     def restore(self, value: bytes) -> None:
         """Give the agent this state."""
-        self._agent.state = msgspec.msgpack.decode(value, type=self._type)
+        self._agent.state = decode_state(value, self._type)
         self.value = value

@@ -23,6 +23,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from muster.agents.process.durable_turns import DurableTurns
 from muster.agents.process.event_checks import (
     EXPECTED_ERRORS,
     after_error,
@@ -55,9 +56,15 @@ from muster.runtime.directives import (
 )
 from muster.runtime.mailbox import TimerHeap
 from muster_protocol.agents import values
-from muster_protocol.agents.call_failures import CallFailed, is_answer
+from muster_protocol.agents.call_failures import BrokenTurn, CallFailed, is_answer
 from muster_protocol.agents.link import failure
-from muster_protocol.agents.planned import BACKOFF_MAX_S, Interrupted, PlannedAction
+from muster_protocol.agents.planned import (
+    BACKOFF_MAX_S,
+    CALLED,
+    DURABLE,
+    Interrupted,
+    PlannedAction,
+)
 from muster_protocol.effects import DeadlineReached, Effect
 from muster_protocol.errors import Refused, UsageError
 
@@ -81,6 +88,7 @@ class EventRunner:
         in_flight: InFlightActions,
         queue: SlotQueue,
         calls: OpenCalls,
+        turns: DurableTurns,
         wall: Callable[[], float],
     ) -> None:
         self._agent = agent
@@ -93,6 +101,7 @@ class EventRunner:
         self._in_flight = in_flight
         self._queue = queue
         self._calls = calls
+        self._turns = turns
         self._wall = wall
         self.note: Callable[[str, str], object] = lambda *_: None
         """Gets the action that each event begins, as in `StartAgent.ended_in`, or "", and its name.
@@ -127,7 +136,7 @@ class EventRunner:
         """Let a repeated call wait for its step, if that has gone on without it, perhaps after the
         death of its host. Returns False if there is no such step."""
         planned = self._plans.get(call_id)
-        if planned is None or planned.timer.action != action:
+        if planned is None or planned.timer.action != action or planned.turn:
             return False
         self._step_callers[planned.id] = request
         return True
@@ -202,6 +211,9 @@ class EventRunner:
         effects, error = self._run_action(invoke, cause, now, planned)
         if error is None:
             return effects
+        if planned.turn == DURABLE:
+            changed = BrokenTurn("steps-changed", failure(error).why)
+            return self._run(ActionFailed(action, changed, call_id=planned.id), cause, now)
         self._plans.retry_later(planned, failure(error).why, now)
         return after_error(error, None)
 
@@ -213,6 +225,11 @@ class EventRunner:
         planned = self._plans.get(event.call_id)
         was_reset = planned is None and event.call_id in self._in_flight
         self._in_flight.untrack(event.call_id)
+        if planned is not None and planned.turn == DURABLE:
+            return self._attempt_ended(planned, event, cause, now)
+        if planned is not None and planned.turn == CALLED:  # its caller learns of this end
+            self._plans.remove(planned.id)
+            planned = None
         request = self._step_callers.pop(event.call_id, event.request)
         event = dataclasses.replace(event, request=request)
         if was_reset:  # the agent has a new state: only a caller learns of this end
@@ -228,6 +245,16 @@ class EventRunner:
         if self._agent.is_step(event.action):
             return self._step_failed(planned, event, cause, now)
         return self._failed(planned, event, cause, now)
+
+    def _attempt_ended(
+        self, planned: PlannedAction, event: ActionEnded, cause: Cause | None, now: float
+    ) -> tuple[Effect, ...]:
+        """The action of `failures` runs at once, before any call that waits for the turn."""
+        effects = self._turns.ended(planned, event, cause, now)
+        after = self._plans.get(planned.id)
+        if after is None or not after.is_open:
+            self._record_result(event, event.error if isinstance(event, ActionFailed) else None)
+        return effects if after is None or after.turn else effects + self._run(after, cause, now)
 
     def _commit_turn(
         self, planned: PlannedAction | None, event: ActionSucceeded, cause: Cause | None, now: float

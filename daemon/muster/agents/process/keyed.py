@@ -7,7 +7,7 @@ wake and sleep on one host: this takes a quarter of the time, and half of the me
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 
 import trio
 from msgspec.structs import replace
@@ -56,6 +56,8 @@ class KeyedHost(DurableAgentHost):
     def begin(self, nursery: trio.Nursery) -> None:
         """Start the agent."""
         self._nursery = nursery
+        self.running: dict[Hashable, bool] = {}
+        """Its `async` actions, as `Drain` takes them."""
         self.state = HostState.RUNNING
         self.tell(Started())
 
@@ -75,7 +77,11 @@ class KeyedHost(DurableAgentHost):
     async def _act(
         self, declared: Action, effect: RunAction, cause: Cause | None, has_slot: bool
     ) -> None:
-        await super()._act(declared, effect, cause, has_slot)
+        self.running[action := object()] = declared.durable
+        try:
+            await super()._act(declared, effect, cause, has_slot)
+        finally:
+            del self.running[action]
         self.acted()
 
 
@@ -217,6 +223,21 @@ class KeyedRun(AgentRun):
         return self._agent.own_entries.encoded.size
 
     @property
+    def running(self) -> dict[Hashable, bool]:
+        """Its `async` actions, as `Drain` takes them."""
+        return {} if self._host is None else self._host.running
+
+    @property
+    def has_open_turn(self) -> bool:
+        """A durable turn runs, or waits for its next attempt."""
+        return self._mailbox is not None and self._mailbox.plans.open_turn is not None
+
+    @property
+    def parked_problem(self) -> str:
+        """The problem that it leaves when it goes to sleep: that of a parked turn."""
+        return "" if self._mailbox is None or self._lost else self._mailbox.plans.problem
+
+    @property
     def has_begun(self) -> bool:
         """It has its state, and runs."""
         return self._host is not None
@@ -226,6 +247,8 @@ class KeyedRun(AgentRun):
         """When to call `deadline_reached`. An agent that stops begins no further planned action:
         one after the other, they would use up all of `--stop-after`."""
         if self._mailbox is None or self._stopping.is_set():
+            return None
+        if self.is_paused is not None and self.is_paused():
             return None
         return self._mailbox.deadline
 

@@ -26,6 +26,7 @@ import trio
 
 from muster.agents.process.agent_client import AgentClient, SendCall, StateHandover
 from muster.agents.process.durable_mailbox import DurableMailbox
+from muster.agents.process.durable_turns import SaveStep, StopsSoon, durable_actions
 from muster.agents.process.event_traces import in_span, log_notice, span_of
 from muster.agents.process.large_values import LargeValues
 from muster.agents.process.open_calls import OVERLOADED, Called, Respond, SendAnswer
@@ -36,6 +37,7 @@ from muster.agents.process.shared_slots import InferenceSlots
 from muster.agents.process.slot_queue import QueueCheck
 from muster.base.world import Clock, SystemEntropy, TrioClock
 from muster.runtime._capacity import enforce_capacity
+from muster.runtime._saved_form import convert_state, encode_state
 from muster.runtime._slots import Slots, SlotTable
 from muster.runtime.actions import Action, ActionContext, Outcome
 from muster.runtime.agent import Agent
@@ -140,6 +142,7 @@ class Ports(msgspec.Struct):
     awake_bytes: AwakeBytes = msgspec.field(default_factory=AwakeBytes)
     saves_in_bulk: bool = False
     stores_large_jobs: bool = False
+    saves_turns: bool = False
     simulated_pool: Callable[[str], Any] | None = None
     """In `muster.testing`: returns the executor of a pool."""
 
@@ -242,6 +245,9 @@ class DurableAgentHost(AgentHost):
         entries = self.agent.own_entries.read_only(READ_ONLY)
         if NAME.get() in self.agent.exclusive_actions:
             above = (*above, self._mailbox.turn.mark)
+            if NAME.get() in (turns := self._mailbox.turns).names:
+                steps = turns.begin_attempt(context.call_id, self.ports.clock)
+                context = replace(context, steps=steps, outlet=turns.feed(context.call_id))
         return replace(
             context,
             cluster=AgentClient(
@@ -290,6 +296,8 @@ class AgentRun:
         """Why the agent must end at once."""
         self._handover = StateHandover(start, ports.clock, send=ports.send, ask=ports.ask)
         self._alone_since = 0.0
+        self.is_paused: Callable[[], bool] | None = None
+        """Tells whether its shard holds its `async` actions back, once that has to stop."""
 
     async def run(self, *, on_running: Callable[[], None]) -> None:
         """Run until `stop`. Errors: LocalError with a reason for operators; others are bugs."""
@@ -321,6 +329,8 @@ class AgentRun:
         """Give the agent its saved state, and make all that runs it. Errors: LocalError, and any
         one of `migrate`."""
         agent = self._agent
+        if self.start.may_overlap and durable_actions(type(agent)):
+            raise UsageError("two hosts could run a durable turn at once: remove --when-alone keep")
         blank = agent.own_saved_form.settle_if_valid(agent)
         wall = self._clock.wall
         saved = taken_over(opened, self.start, agent, wall=wall())
@@ -337,10 +347,28 @@ class AgentRun:
         mailbox.plans.ended_in = self._ended_in(saved)
         mailbox.runner.note = self._ports.note
         mailbox.over = self._ports.over
+        mailbox.transactions.saves_turns = lambda: ports.saves_turns
+        mailbox.turns.reader_of = ports.streams.reader_of
+        mailbox.turns.is_paused = self._is_paused
+        mailbox.turns.tell = self._tell
+        mailbox.is_draining = self.is_paused is not None
         mailbox.admission.waited_s = self._ports.waited_s
         host = self._make_host(mailbox, ownership)
         self._host = host
         return gate, mailbox, host
+
+    def _is_paused(self) -> bool:
+        return self._stopping.is_set() or (self.is_paused is not None and self.is_paused())
+
+    def _tell(self, event: Any) -> bool:
+        return self._host is not None and self._context.copy().run(self._host.tell, event)
+
+    def stops_soon(self) -> None:
+        """Prepare for a stop that may cut off a durable turn."""
+        if self._mailbox is not None:
+            self._mailbox.is_draining = self.is_paused is not None
+            if self._mailbox.plans.open_turn is not None:
+                self._tell(StopsSoon())
 
     def _make_gate(self, saved: SavedState, opened: AgentOpened) -> Gate:
         return Gate(saved, revision=opened.revision, entries=self._agent.own_entries.encoded)
@@ -367,6 +395,7 @@ class AgentRun:
             **self._agent.effect_handlers(),
             SendAnswer: mailbox.calls.answer,
             Save: begin,
+            SaveStep: SaveStep.saved,
         }
         host = self._host_kind(self._agent, services, mailbox=mailbox, own_handlers=handlers)
         host.use(self._ports)
@@ -386,6 +415,7 @@ class AgentRun:
         self._stopping.set()
         if self._mailbox is not None:
             self._mailbox.release_waiting()
+            self.stops_soon()
 
     async def _watch(self, ownership: Ownership) -> None:
         """Wait until the agent must end."""
@@ -591,12 +621,12 @@ def check_planned(saved: SavedState, agent: Agent) -> None:
 def _converted(raw: Any, agent: Agent) -> tuple[Any, str]:
     """A state from its fields, and why it is not complete."""
     try:
-        state = msgspec.convert(raw, agent.state_schema, from_attributes=True)
+        state = convert_state(raw, agent.state_schema, from_attributes=True)
     except msgspec.ValidationError as error:
         return None, str(error)
     if not isinstance(raw, dict):
         return state, ""
-    dropped = _dropped_field(raw, msgspec.msgpack.decode(encode(state)))
+    dropped = _dropped_field(raw, msgspec.msgpack.decode(encode_state(state)))
     return state, f"this version does not know {dropped!r}" if dropped else ""
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final
 
 import trio
@@ -12,6 +12,7 @@ import trio
 from muster.agents.process.admission import call_id
 from muster.agents.process.large_values import FETCHED_POLL_INTERVAL_S, LargeValues
 from muster.agents.process.open_calls import Respond
+from muster.agents.process.turn_feed import Reader
 from muster.base.world import Clock, TrioClock
 from muster.runtime.generators import Outlet
 from muster.runtime.timer import DeadlineTimer
@@ -60,6 +61,10 @@ class _Stream(Outlet):
     async def put(self, item: bytes | Payload, /) -> None:
         while not self.buffer.put(item):
             await self._paused.park()
+        self._answer_pulls()
+
+    def extend(self, items: Sequence[bytes]) -> None:
+        self.buffer.extend(items)
         self._answer_pulls()
 
     def end(self, ending: Ending) -> None:
@@ -143,6 +148,11 @@ class OpenStreams:
     def outlet(self, agent: str, action: str, id_: str) -> Outlet | None:
         """The stream of a running action. `agent`, `id_`: as in its `ActionContext`."""
         stream = self._by_call.get((agent, action, id_))
+        return None if stream is None or stream.buffer.has_ended else stream
+
+    def reader_of(self, call: AgentCall) -> Reader | None:
+        """The stream that this call of a durable turn has opened."""
+        stream = self._by_call.get(_key_of(call))
         return None if stream is None or stream.buffer.has_ended else stream
 
     def pull(self, call: AgentCall, caller: Respond) -> None:

@@ -22,12 +22,14 @@ from muster.client._spans import CONTEXT
 from muster.runtime._saved_form import saved_arguments
 from muster.runtime.actions import PureActionInvalid
 from muster.runtime.agent import Agent, Tick
-from muster.runtime.directives import Cause, Invoke, Schedule
+from muster.runtime.directives import Cancel, Cause, Invoke, Schedule
 from muster.runtime.mailbox import TimerHeap
 from muster.runtime.tracing import TRACE
 from muster_protocol.agents import values
 from muster_protocol.agents.planned import (
     BACKOFF_MAX_S,
+    CALLED,
+    DURABLE,
     ENDED,
     INTERRUPTED,
     PlannedAction,
@@ -85,6 +87,15 @@ class Plans:
         """The record with this id."""
         return self._actions.get(id_)
 
+    def records(self) -> Iterable[PlannedAction]:
+        """All records."""
+        return self._actions.values()
+
+    @property
+    def open_turn(self) -> PlannedAction | None:
+        """The durable turn that runs, or waits for its next attempt."""
+        return self._actions.open_turn
+
     def is_current(self, planned: PlannedAction) -> bool:
         """Whether the timer with this event still counts."""
         return self._actions.get(planned.id) is planned
@@ -116,6 +127,12 @@ class Plans:
         """The worst problem of an action, for operators; "" if there is none."""
         return problem((*self._actions.values(), *self._schedules.failing()))
 
+    @property
+    def lasting_problem(self) -> str:
+        """The same without parked turns, whose problem a shard remembers while they sleep."""
+        others = (planned for planned in self._actions.values() if not planned.is_parked)
+        return problem((*others, *self._schedules.failing()))
+
     # --- changes ------------------------------------------------------------------------------
 
     def schedule(self, effect: Schedule, cause: Cause | None, now: float) -> None:
@@ -136,6 +153,15 @@ class Plans:
         planned = self.draft(event.action, event.params, due_wall)
         self._timers.add(Schedule(planned, effect.delay_s), cause, now)
         self.put(planned)
+
+    def cancel(self, effect: Cancel) -> None:
+        """Carry out a `Cancel` of the agent. Whatever may have had an effect stays."""
+        for planned in list(self._actions.values()):
+            is_waiting = not (planned.has_begun or planned.turn or planned.id in self._in_flight)
+            is_of_action = planned.timer.action == effect.action and not planned.follows
+            if is_waiting and is_of_action and effect.match(planned.timer.params):
+                self.remove(planned.id)
+        self._timers.remove(lambda due: isinstance(due, PlannedAction) and not self.is_current(due))
 
     def draft(self, action: str, params: Mapping[str, Any], due_wall: float) -> PlannedAction:
         """A new record with an unused id. It is not stored yet."""
@@ -198,7 +224,7 @@ class Plans:
         for id_ in ids:
             planned = self._actions.pop(id_)
             if is_again:
-                self.reschedule(planned.again(self._wall()), None, now)
+                self.reschedule(planned.retried(self._wall()), None, now)
 
     def checkpoint(self) -> Checkpoint:
         """An event begins. Only the newest checkpoint can be rolled back to."""
@@ -259,9 +285,12 @@ class Plans:
             planned = opened(self._agent.name, timer)
             if planned.id in self._actions:  # an earlier release may have saved two equal ones
                 planned = self.draft(timer.action, timer.params, timer.due_wall)
-            is_step = self._agent.is_step(planned.timer.action)
-            if planned.id in self._in_flight or (planned.is_used_up and not is_step):
+            is_step = planned.turn == DURABLE or self._agent.is_step(planned.timer.action)
+            is_kept = planned.is_parked or (planned.is_used_up and not is_step)
+            if planned.id in self._in_flight or is_kept:
                 self.put(planned)
+            elif planned.turn == CALLED:
+                self.put(planned.parked(INTERRUPTED))
             elif planned.has_begun and is_step:  # `EventRunner` ends this try when it is due
                 reason = planned.why if planned.is_unknown else INTERRUPTED
                 reason = ENDED if planned.id == ended_in else reason

@@ -240,6 +240,7 @@ class RunningAgents:
             connection.supports_cancel = message.supports_cancel
             self.ports.saves_in_bulk = message.saves_in_bulk
             self.ports.stores_large_jobs = message.stores_large_jobs
+            self.ports.saves_turns = message.saves_turns
             path = message.blob_socket
             self.ports.large.blobs.target = Target(path, message.blob_token) if path else None
         elif isinstance(message, link.Fetched):
@@ -261,7 +262,12 @@ class RunningAgents:
             else:
                 run.receive_call(call, caller)
             return
-        if declared.is_stream != wants_stream:
+        if call.request_id and declared.durable:
+            call = replace(call, since=None)  # its receipt outlasts what the gate remembers
+        if call.request_id and not (declared.durable or call.id_is_optional):
+            refusal = UsageError(f"a request id needs durable=True, which {declared.name} lacks")
+            caller(link.CallReply(0, encode(link.failure(refusal))))
+        elif declared.is_stream != wants_stream:
             is_stopping = run.start.epoch in self._stopped_at  # the next version may differ
             caller(link.NotHere(0) if is_stopping else streams.wrong_kind(call))
         elif wants_stream:

@@ -8,6 +8,8 @@ An agent that fails ends alone: it is read again for the next call. If it cannot
 that wait are refused, and its state stays as it is. Each further call or signal tries again. So
 does a timer, because the agent may have planned something, unless its state does not fit this
 version of the code.
+
+A shard that has to stop serves its other keys while long actions finish (`agents.draining`).
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ import collections
 import functools
 import math
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from typing import Final
 
 import msgspec
@@ -27,6 +29,7 @@ from muster.agents.process.keyed import Delivery, KeyedRun, is_reset
 from muster.agents.process.lifecycle import KEY, Ports, StateDoesNotFit, TakenOver, actions_grace_s
 from muster.agents.process.open_calls import Respond
 from muster.runtime.agent import Agent
+from muster_protocol.agents.draining import Drain
 from muster_protocol.agents.link import (
     AgentCall,
     CallOutcome,
@@ -81,6 +84,12 @@ class ShardRun:
         """When something is due for an awake agent."""
         self._failed: dict[str, _FailedWake] = {}
         """The agents that could not wake the last time, by key."""
+        self._parked: dict[str, str] = {}
+        """The problems of the agents that have gone to sleep with a parked turn, by key."""
+        self._drain: Drain | None = None
+        self._paused: Container[str] = ()
+        """The agents that stay held back while the shard serves the others."""
+        self._grace_ends_at = math.inf
         self._started_at = self._clock.now()
         self._blank_since: dict[str, float] = {}
         """`KeyedRun.quiet_since` of the sleeping agents of which only answers are left."""
@@ -118,7 +127,7 @@ class ShardRun:
             self._handle_events()
             self._step()
         self._stop_agents()
-        until = self._clock.now() + actions_grace_s(self.start)
+        until = self._grace_ends_at
         while self._awake or self._events:
             await self._wait(until)
             self._handle_events()
@@ -128,8 +137,37 @@ class ShardRun:
 
     def stop(self) -> None:
         """End all agents gracefully."""
-        self._is_stopping = True
+        if self._grace_ends_at == math.inf:
+            now = self._clock.now()
+            self._grace_ends_at = now + actions_grace_s(self.start)
+            self._is_stopping = not any(run.running for run in self._awake.values())
+            if not self._is_stopping:
+                self._drain = Drain(now=now, grace_s=actions_grace_s(self.start))
+                self._events.append(self._apply_drain)
         self._wakeup.set()
+
+    def _is_paused(self, key: str) -> bool:
+        return self._drain is not None and (self._drain.is_holding or key in self._paused)
+
+    def _step_drain(self, drain: Drain) -> None:
+        was_holding = drain.is_holding
+        running = {each: kind for run in self._awake.values() for each, kind in run.running.items()}
+        self._is_stopping = drain.is_over(running, now=self._clock.now())
+        has_switched = drain.is_holding != was_holding
+        before = self._paused
+        if not drain.keeps_turns_paused:
+            awake = self._awake.items()
+            self._paused = {key for key, run in awake if run.running.keys() & drain.awaited}
+        elif has_switched:
+            self._paused = {key for key, run in self._awake.items() if run.has_open_turn}
+        if has_switched or self._paused != before:
+            self._apply_drain()
+
+    def _apply_drain(self) -> None:
+        """Let the agents know that the shard holds them back, or serves them again."""
+        for key, run in list(self._awake.items()):
+            run.is_paused = functools.partial(self._is_paused, key)
+            self._handle(key, run.stops_soon)
 
     def end_grace(self) -> None:
         """After `stop`, wait no longer for `async` actions."""
@@ -140,7 +178,8 @@ class ShardRun:
     @property
     def problem(self) -> str:
         """The problem of one of its agents, for operators; "" if all is well."""
-        problems = {key: run.problem for key, run in self._awake.items()}
+        problems = {key: run.problem for key, run in self._awake.items() if run.has_begun}
+        problems |= {key: text for key, text in self._parked.items() if key not in problems}
         problems |= {key: failed.reason for key, failed in self._failed.items()}
         key = next((key for key, problem in problems.items() if problem), None)
         return "" if key is None else f"{key}: {problems[key]}"
@@ -199,6 +238,9 @@ class ShardRun:
 
     def _handle_inline(self) -> None:
         """Do one turn of `run`, and wake that only if something is left for it."""
+        if self._drain is not None:
+            self._wakeup.set()
+            return
         if not self._is_stopping:
             self._handle_events()
             if not self._events and self._wakes_in_time():
@@ -217,7 +259,8 @@ class ShardRun:
 
     def _next_step(self) -> float:
         deadline = self._agents.deadline(now=self._clock.now(), wall=self._clock.wall())
-        return math.inf if deadline is None else deadline
+        drain_at = math.inf if self._drain is None else self._drain.deadline
+        return min(drain_at, math.inf if deadline is None else deadline)
 
     def _step(self) -> None:
         """Wake agents, and put others to sleep."""
@@ -226,6 +269,8 @@ class ShardRun:
         awake = self._awake
         for step in self._agents.step(now=now, wall=wall, is_idle=lambda key: awake[key].is_idle):
             self._do(step)
+        if self._drain is not None:
+            self._step_drain(self._drain)
 
     def _expire(self, message: ExpireAgents) -> None:
         """Callers have failed on an agent that could not wake, so that one is not idle."""
@@ -298,6 +343,8 @@ class ShardRun:
             has_failed=key in self._failed,
             quiet_since=self._blank_since.pop(key, self._started_at),
         )
+        if self._drain is not None:
+            run.is_paused = functools.partial(self._is_paused, key)
         run.marked = self._marked
         run.expires_at_revision = self._expiring.pop(key, 0)
         self._awake[key] = run
@@ -354,6 +401,10 @@ class ShardRun:
         self._timers.put(key, None)
         self._agents.ended(key, wakes_at)
         if (run := self._awake.pop(key, None)) is not None:
+            if run.has_begun:
+                self._parked.pop(key, None)
+                if problem := run.parked_problem:
+                    self._parked[key] = problem
             if run.is_blank:
                 self._blank_since[key] = run.quiet_since
             for delivery in run.end():

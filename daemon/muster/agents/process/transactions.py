@@ -13,9 +13,11 @@ few places that catch every exception. The caller gets the error, and the log it
 from __future__ import annotations
 
 import dataclasses
+import functools
 from collections.abc import Callable, Mapping
 from typing import Any
 
+import msgspec
 from msgspec.structs import replace
 
 from muster.agents.process.encoded_state import EncodedState
@@ -31,12 +33,13 @@ from muster.agents.process.open_calls import OpenCalls
 from muster.agents.process.plans import Plans, limit_of, may_repeat, tries_of
 from muster.runtime._capacity import check_size
 from muster.runtime._saved_form import saved_arguments
-from muster.runtime.actions import given_arguments, is_one_of
+from muster.runtime.actions import Action, given_arguments, is_one_of
 from muster.runtime.agent import Agent, StateInvalid, Tick
 from muster.runtime.directives import (
     ActionFailed,
     ActionSucceeded,
     Asked,
+    Cancel,
     Cause,
     Caused,
     RunAction,
@@ -46,10 +49,12 @@ from muster.runtime.directives import (
 )
 from muster.runtime.exclusive import started_turn
 from muster.runtime.mailbox import is_refused
-from muster_protocol.agents.planned import PlannedAction
+from muster_protocol.agents.journal import Journal, digest, retention_of, turn_of
+from muster_protocol.agents.planned import CALLED, DURABLE, PlannedAction
 from muster_protocol.agents.state import STATE_BYTES_MAX
+from muster_protocol.base import features
 from muster_protocol.effects import Effect
-from muster_protocol.errors import Refused
+from muster_protocol.errors import Refused, UsageError
 
 _WithReply = Asked | ActionSucceeded
 
@@ -65,6 +70,7 @@ class Transactions:
         state: EncodedState,
         plans: Plans,
         in_flight: InFlightActions,
+        journal: Journal,
         wall: Callable[[], float],
     ) -> None:
         self._agent = agent
@@ -73,7 +79,10 @@ class Transactions:
         self._plans = plans
         self._in_flight = in_flight
         self._calls = calls
+        self._journal = journal
         self._wall = wall
+        self.saves_turns: Callable[[], bool] = lambda: True
+        """Tells whether the cluster has `features.DURABLE_TURNS`."""
 
     def run(
         self, event: Any, cause: Cause | None, now: float, planned: PlannedAction | None = None
@@ -124,6 +133,8 @@ class Transactions:
         for effect in self._agent.handle(event, now=now):
             if isinstance(effect, Schedule):
                 self._plans.schedule(effect, cause, now)
+            elif isinstance(effect, Cancel):
+                self._plans.cancel(effect)
             else:
                 others.append(effect)
         effects = tuple([checked(each, self._calls) for each in with_cause(tuple(others), cause)])
@@ -146,13 +157,27 @@ class Transactions:
         does. Errors: UsageError if this version of the agent cannot run it."""
         declared = self._agent.action(planned.timer.action)
         params = declared.validate(planned.timer.params, allow_unknown=True)
+        if planned.turn == DURABLE and not declared.durable:
+            raise UsageError(f"{declared.name} is no longer durable")
         if declared.is_effectful:
             self._plans.put(self._as_started(planned, given_arguments(params)))
         return declared.is_effectful
 
-    def _as_started(self, planned: PlannedAction, params: Mapping[str, Any]) -> PlannedAction:
+    def _as_started(
+        self, planned: PlannedAction, params: Mapping[str, Any], *, retention_s: float = 0.0
+    ) -> PlannedAction:
         """An `async` action, as it is saved before it begins. `params`: with all defaults, for the
-        action that may have to follow a step."""
+        action that may have to follow a step. `retention_s`: of a durable turn's receipt."""
+        if (declared := self._agent.action(planned.timer.action)).durable:
+            if not (planned.turn or self.saves_turns()):
+                needed = features.DURABLE_TURNS.cluster_version
+                raise Refused("unsupported", f"a durable turn needs cluster version {needed}")
+            arguments = arguments_digest(declared, params)
+            wall = self._wall()
+            self._journal.begin(turn_of(planned), arguments, retention_s=retention_s, wall=wall)
+            saved = saved_arguments(self._agent, declared.name, params)
+            tries = max(1 + declared.retries, planned.failures + 1)
+            return replace(planned.step_begun(tries, saved), turn=DURABLE)
         if self._agent.is_step(planned.timer.action):
             saved = saved_arguments(self._agent, planned.timer.action, params)
             return planned.step_begun(tries_of(self._agent, planned.timer.action), saved)
@@ -166,21 +191,47 @@ class Transactions:
 
     def _recorded(self, effect: Caused, started_ids: list[str]) -> Caused:
         """Record the action that this effect starts, if it has to survive the death of its host: a
-        step, or an `async` action that follows from a signal or a schedule and may be repeated. Its
-        id is added to `started_ids`, and to the effect."""
+        step, a durable turn, or an `async` action that may be repeated and is a turn, or follows
+        from a signal or a schedule. Its id is added to `started_ids`, and to the effect."""
         run = effect.effect
-        if not isinstance(run, RunAction) or run.call_id in self._plans:
+        if not isinstance(run, RunAction):
             return effect
+        if (earlier := self._plans.get(run.call_id)) is not None:
+            if earlier.turn != CALLED:
+                return effect
+            self._plans.remove(earlier.id)  # it was interrupted, and its caller has resent it
         is_called = bool(run.call_id) or run.request is not None
         declared = self._agent.action(run.action)
         is_resumable = not is_called and declared.may_repeat and not declared.read_only
-        if not (is_resumable or self._agent.is_step(run.action)):
+        goes_on = is_resumable or declared.durable or self._agent.is_step(run.action)
+        if not (goes_on or (declared.exclusive and declared.may_repeat and self.saves_turns())):
             return effect
         planned = self._plans.draft(run.action, run.params, self._wall())
         planned = replace(planned, id=run.call_id or planned.id, gives_up=True)
-        self._plans.put(self._as_started(planned, run.params))
+        if goes_on:
+            retention_s = retention_of(planned.id) if is_called else 0.0
+            planned = self._as_started(planned, run.params, retention_s=retention_s)
+        elif not self._plans.fits(planned := replace(planned.begun(), turn=CALLED)):
+            return effect  # its arguments are too large, so only its caller can repeat it
+        self._plans.put(planned)
         started_ids.append(planned.id)
         return Caused(dataclasses.replace(run, call_id=planned.id), effect.cause)
+
+
+def arguments_digest(declared: Action, params: Mapping[str, Any]) -> str:
+    """What a repeated request must have in common with the first. Arguments that have their default
+    do not count, so that new code may add parameters. Errors: UsageError."""
+    given = given_arguments(declared.validate(params, allow_unknown=True))
+    digests = {name: digest(value) for name, value in given.items()}
+    defaults = _default_digests(declared.params)
+    others = {name: each for name, each in digests.items() if defaults.get(name) != each}
+    return digest((declared.name, others))
+
+
+@functools.cache
+def _default_digests(params: type[msgspec.Struct]) -> dict[str, str]:
+    fields = (each for each in msgspec.structs.fields(params) if callable(each.default_factory))
+    return {field.name: digest(field.default_factory()) for field in fields}
 
 
 def action_name(agent: Agent, event: Any) -> str:

@@ -6,6 +6,9 @@ planned actions starve.
 A call waits in front of `Admission`: nothing is recorded, so it can be dropped if its caller
 leaves, and sent to the agent's next host. All attempts of a call share its place.
 
+A durable turn also keeps the lock between its attempts, and on its next host: that follows from its
+saved plan.
+
 **Cycles.** The calls of a turn carry its mark in `AgentCall.above`, and so do all calls that they
 lead to. One that comes back would wait for itself, and is refused.
 """
@@ -53,6 +56,10 @@ class TurnLock:
         self._waiting: dict[Hashable, list[Any]] = {}
         """By place. That of a call is its session and request."""
         self._is_closed = False
+        self.is_reserved: Callable[[], bool] | None = None
+        """Tells whether a durable turn is open; None if the agent can have none."""
+        self.repeats_turn: Callable[[AgentCall], bool] = lambda _: False
+        """Tells whether a call repeats a durable turn, and so need not wait."""
 
     def acquire(self, turn: RunAction) -> None:
         """An event has asked for this turn. A retry on another host has the same mark."""
@@ -80,7 +87,9 @@ class TurnLock:
 
     def blocks(self, event: Any) -> bool:
         """Whether this event has to wait."""
-        if not self.action or isinstance(event, Saved | NotSaved | Alone):
+        if not (self.action or (self.is_reserved is not None and self.is_reserved())):
+            return False
+        if isinstance(event, Saved | NotSaved | Alone):
             return False
         if not isinstance(event, Called):
             return conflicts(self._agent, event)
@@ -89,6 +98,8 @@ class TurnLock:
             return False
         if self.holds(call):
             return True
+        if self.repeats_turn(call):
+            return False
         return self._look_up(CallId(call.session, call.request, call.since)) is None
 
     def hold(self, event: Any) -> None:
@@ -119,11 +130,20 @@ class TurnLock:
 
     def pop(self) -> list[Any]:
         """The events of the first place; none while a turn is open."""
-        if self.action or not self._waiting:
+        if self.action or not self._waiting or (self.is_reserved and self.is_reserved()):
             return []
         if self._is_closed:
             self._waiting.pop(_TIMERS, None)  # the next host runs them
         return self._waiting.pop(next(iter(self._waiting), None), [])
+
+    def pop_repeats(self) -> list[Any]:
+        """The waiting calls that repeat the turn which has just begun, and so can join it."""
+        places = [
+            place
+            for place, (first, *_) in self._waiting.items()
+            if isinstance(first, Called) and self.repeats_turn(first.call)
+        ]
+        return [called for place in places for called in self._waiting.pop(place)]
 
     def drop(self, session: str, request: int) -> bool:
         """Drop a waiting call. Returns False if there is no such call."""

@@ -76,6 +76,37 @@ def test_own_spans_are_children_of_their_action(exporter):
     assert "shop/words > shop/words > in stream" in paths(exporter)
 
 
+def test_each_run_of_a_step_has_a_span_and_a_replay_has_none(exporter):
+    failures = [ConnectionError(SECRET)]
+
+    def pay(_secret):
+        own_span("in step")
+
+    def mail():
+        if failures:
+            raise failures.pop()
+
+    class Desk(muster.Agent):
+        @muster.action(durable=True)
+        async def refund(self) -> None:
+            await muster.step("pay", pay, SECRET)
+            await muster.step("mail", mail)
+
+    async def main():
+        async with Cluster(Desk) as cluster:
+            await cluster.agent("desk").request("17").call("refund")
+
+    simulate(main)
+    ends = [each.rpartition("desk/refund")[2] for each in paths(exporter) if "step" in each]
+    assert sorted(each.partition(" > ")[2] for each in ends) == [
+        "step mail",
+        "step mail (ConnectionError)",
+        "step pay",
+        "step pay > in step",
+    ]
+    assert len({span.context.trace_id for span in exporter.get_finished_spans()}) == 1
+
+
 def test_errors_are_recorded_without_their_messages(exporter):
     async def scenario(_cluster, shop):
         for action in ("fail", "refuse"):
