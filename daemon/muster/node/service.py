@@ -14,6 +14,7 @@ import trio
 from muster.access.authenticator import Authenticator
 from muster.access.handlers.grants import AccessHandlers
 from muster.agents.handlers.calls import AgentHandlers
+from muster.agents.handlers.queries import QueryHandlers
 from muster.agents.handlers.queues import QueueHandlers
 from muster.agents.handlers.states import StateHandlers
 from muster.agents.handlers.stored_tasks import finish_tasks
@@ -102,6 +103,7 @@ async def serve_host(
             nursery.start_soon(audit.run)
             nursery.start_soon(node.loop_lag.run)
             nursery.start_soon(BackupHandlers(node.ports, audit).serve_members)
+            nursery.start_soon(QueryHandlers(node.ports, audit).serve_members)
             nursery.start_soon(relay_execs, node.ports)
             nursery.start_soon(finish_tasks, node.ports)
             control = _control_server(node, audit, nursery, feed, reload, connections_max)
@@ -218,6 +220,7 @@ def answering_objects(
         RouteHandlers(node.ports, audit),
         PatroniHandlers(node.ports, audit),
         programs,
+        QueryHandlers(node.ports, audit),
         QueueHandlers(node.ports, audit),
         RaftHandlers(node.ports, audit),
         SharedHandlers(node.ports, audit),

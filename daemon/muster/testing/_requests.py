@@ -13,7 +13,7 @@ import msgspec
 
 from muster.agents.caller import AgentCaller
 from muster.agents.store_client import StoreClient
-from muster.agents.stored import migration, reloads, sizes, tasks, transfer
+from muster.agents.stored import migration, query, reloads, sizes, tasks, transfer
 from muster.agents.stored.access import AgentStore
 from muster.testing._background import Background
 from muster.testing.lone_node import LoneNode
@@ -21,6 +21,7 @@ from muster_protocol.agents.link import CALL_S
 from muster_protocol.control.bases import DoneResult
 from muster_protocol.control.methods import METHODS
 from muster_protocol.control.programs import RemovedResult
+from muster_protocol.control.queries import Scan
 from muster_protocol.errors import UsageError
 
 Ask = Callable[[str, dict[str, Any]], Awaitable[Any]]
@@ -37,6 +38,7 @@ class LoneDaemon:
         set_wanted: Callable[[str, bool | None], Awaitable[None]],
     ) -> None:
         self._clock = node.clock
+        self._registry = node.store().applied
         self._set_wanted = set_wanted
         store = self._store = AgentStore(StoreClient(node).submit)
         self._handlers: dict[str, Callable[[Any], Awaitable[Any]]] = {
@@ -46,6 +48,7 @@ class LoneDaemon:
             "programs.remove": self._remove,
             "states.usage": lambda _: sizes.usage(store),
             "states.export": self._export,
+            "states.query": self._query,
             "states.import": lambda params: transfer.import_pieces(
                 store,
                 params,
@@ -68,6 +71,11 @@ class LoneDaemon:
 
     async def _export(self, params: Any) -> list[Any]:
         return [piece async for piece in transfer.export(self._store, params.name)]
+
+    async def _query(self, params: Any) -> list[Any]:
+        code = await query.code_of_whole_class(self._store, params.name)
+        table = self._registry.paged.capture()
+        return [*Scan(params, table, revision=self._registry.revision, code=code).pages()]
 
     async def _switch(self, is_wanted: bool, params: Any) -> DoneResult:
         if is_wanted:

@@ -11,7 +11,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from muster.control.cli.context import Context, Exit
-from muster.control.cli.render import Block, Table
+from muster.control.cli.parser import pair
+from muster.control.cli.render import Block, Table, value_text
 from muster_protocol.errors import LocalError, MusterError, UsageError
 from muster_protocol.units import format_size, short_size
 
@@ -20,7 +21,12 @@ if TYPE_CHECKING:
 
     from muster.control.cli.parser import Verbs
     from muster_protocol.control.programs import AgentsResult
-    from muster_protocol.control.states import MigrationResult, ProgramUsage, UsageResult
+    from muster_protocol.control.states import (
+        FoundStates,
+        MigrationResult,
+        ProgramUsage,
+        UsageResult,
+    )
 
 A_CLASS: Final = "a class with keys, such as cart"
 
@@ -33,6 +39,22 @@ def add_verbs(verbs: Verbs) -> None:
     listing = verbs.add("list", "list programs, or the agents of a keyed class, largest first")
     listing.add_argument("name", metavar="NAME", nargs="?", default="", help=A_CLASS)
     listing.add_argument("--failed", action="store_true", help="list only those with a problem")
+    listing.add_argument(
+        "--where",
+        metavar="FIELD=VALUE",
+        type=pair,
+        action="append",
+        default=[],
+        help="show the states in which this field has this value; repeat it to match several",
+    )
+    listing.add_argument(
+        "--default",
+        metavar="FIELD=VALUE",
+        type=pair,
+        action="append",
+        default=[],
+        help="with --where: the value that counts for states without this field",
+    )
     export = verbs.add("export", "print all agents of a keyed class as JSON lines")
     export.add_argument("name", metavar="NAME", help=A_CLASS)
     export.add_argument(
@@ -69,6 +91,8 @@ def _agents(count: int) -> str:
 def _list(args: argparse.Namespace, context: Context) -> int:
     from muster_protocol.control.programs import AgentsResult
 
+    if args.where or args.default:
+        return _query(args, context)
     if not args.name:
         if args.failed:
             raise UsageError("--failed needs the name of a class")
@@ -78,6 +102,26 @@ def _list(args: argparse.Namespace, context: Context) -> int:
     rows.sort(key=lambda row: not row.trouble)
     context.show(AgentsResult(agents=rows), functools.partial(_agents_view, args.name))
     return Exit.OK
+
+
+def _query(args: argparse.Namespace, context: Context) -> int:
+    if not args.name or args.failed:
+        raise UsageError("--where needs the name of a class, and cannot be combined with --failed")
+    if len(where := dict(args.where)) < len(args.where):
+        raise UsageError("all conditions must hold, so each field can have only one --where")
+    context.require("states.query", args.name)
+    states = context.client.states
+    found = states._query(args.name, where, dict(args.default), is_text=True)  # noqa: SLF001 (words)
+    context.show(found, functools.partial(_found_view, args.name))
+    return Exit.OK
+
+
+def _found_view(name: str, found: FoundStates) -> list[Block]:
+    count = f"{len(found)} of {_agents(found.total)}"
+    if found.outdated:
+        count += f"; {found.outdated} last saved by other code: muster state migrate {name}"
+    rows = [[f"{name}/{each.key}", date(each.wall), value_text(each.state)] for each in found]
+    return [count, Table(["AGENT", "SAVED", "STATE"], rows)] if rows else [count]
 
 
 def _usage_view(result: UsageResult) -> list[Block]:

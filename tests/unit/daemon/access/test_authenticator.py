@@ -59,7 +59,7 @@ NEEDS = {
     ("use", "named"): """kv.get kv.put kv.delete kv.list kv.watch kv.transact kv.delete-prefix
         leases.put locks.take locks.give locks.list shared shared.read shared.put shared.remove
         shared.count shared.rivals programs.call programs.agents programs.state programs.entries
-        states.export signals.send votes.ask votes.end""",
+        states.export states.query signals.send votes.ask votes.end""",
     ("deploy", "named"): """programs.put programs.start programs.restart programs.rollback
         programs.logs programs.output programs.sync programs.trace programs.export volumes.retain
         states.migrate blobs.pin blobs.prepare blobs.replicate blobs.locate""",

@@ -3,11 +3,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import TYPE_CHECKING, Any, Final
 
+import msgspec
+
+from muster.client.errors import TimedOut
 from muster_protocol.control.programs import AgentRow
-from muster_protocol.control.states import ImportResult, MigrationResult, UsageResult
+from muster_protocol.control.states import (
+    FoundState,
+    FoundStates,
+    ImportResult,
+    MigrationResult,
+    UsageResult,
+)
 
 if TYPE_CHECKING:
     from muster.client.typed.blocking.transport import Transport
@@ -25,6 +34,46 @@ class States:
 
     def __init__(self, client: Transport) -> None:
         self._client = client
+
+    def __call__(
+        self,
+        name: str,
+        *,
+        where: Mapping[str, Any] | None = None,
+        defaults: Mapping[str, Any] | None = None,
+    ) -> FoundStates:
+        """Return the saved states whose fields equal the values in `where`, from one snapshot.
+
+            for ticket in cluster.states("support", where={"status": "open"}):
+                print(ticket.key, ticket.state["subject"])
+
+        A dot leads to a nested field, as in "address.city". No agent wakes, so `migrate` does not
+        run: `defaults` has the values that count for states without a field. An agent that has
+        saved nothing never matches. Each query reads all states of the class, but no entries.
+
+        Errors: Conflict if a state lacks a field that has no default.
+        """
+        return self._query(name, where or {}, defaults or {}, is_text=False)
+
+    def _query(
+        self, name: str, where: Mapping[str, Any], defaults: Mapping[str, Any], *, is_text: bool
+    ) -> FoundStates:
+        from muster_protocol.agents import offsets, values
+
+        given = values.as_sent({"where": where, "defaults": defaults}, "the query")
+        found = []
+        last = None
+        for page in self._client._items("states.query", name=name, is_text=is_text, **given):
+            last = page
+            for key, wall, data in page.matches:
+                state = offsets.as_datetimes(msgspec.msgpack.decode(data))
+                found.append(FoundState(key=key, state=state, wall=wall))
+        if last is None or not last.is_last:
+            raise TimedOut("the query has ended early, because the daemon has stopped", "try again")
+        found.sort(key=lambda each: each.key)
+        return FoundStates(
+            states=found, revision=last.revision, total=last.total, outdated=last.outdated
+        )
 
     def usage(self) -> UsageResult:
         """Return the `programs` with their `stored_bytes` and `quota_bytes`, the largest first, and
