@@ -27,6 +27,7 @@ AN_AGENT: Final = "an agent: counter, counter/2 for one of its instances, cart/a
 CALL_EXAMPLES = """
 muster call counter add amount=3
 muster call cart/anna add item=tea   # one of the agents of a class with keys
+muster call support/anna refund order=17 --request-id refund-17   # once for each id
 muster call limits Get --all         # each instance of an agent that has several
 muster call jobs Add 'work={"path": "/srv/in/7.csv"}'
 """
@@ -48,16 +49,26 @@ def _call_arguments(parser: Parser) -> None:
         "params", nargs="*", default=[], metavar="KEY=VALUE", type=pair, help="its parameters"
     )
     parser.add_argument("--all", action="store_true", help="call all instances of the agent")
+    parser.add_argument(
+        "--request-id",
+        metavar="ID",
+        help="run a durable turn once for this id; a repetition joins it, or prints its outcome",
+    )
     parser.epilog = CALL_HELP
 
 
 def _call(args: argparse.Namespace, context: Context) -> int:
     params = {name: _value(name, text) for name, text in args.params}
-    return _call_agent(args, context, args.action, params, is_text=True, to_all=args.all)
+    options: dict[str, Any] = {"is_text": True, "to_all": args.all}
+    if args.request_id is not None:
+        from muster.client._requests import id_digest
+
+        options["request_id"] = id_digest(args.request_id)
+    return _call_agent(args, context, args.action, params, **options)
 
 
 def _call_agent(
-    args: argparse.Namespace, context: Context, action: str, params: dict[str, Any], **options: bool
+    args: argparse.Namespace, context: Context, action: str, params: dict[str, Any], **options: Any
 ) -> int:
     """Call the agent `args.name`, and print its reply, or those of all instances. `options`: more
     parameters of the request."""
@@ -109,18 +120,26 @@ def _stream(
     args: argparse.Namespace, context: Context, params: dict[str, Any], wait_s: float
 ) -> int:
     """Print the items of an action: texts one after the other, anything else as lines of JSON."""
-    from muster.client.agents import CallRefused, stream_blocking
+    from muster.client._requests import Rewind
+    from muster.client.agents import CallRefused, TextAgentOf
     from muster_protocol.agents.arrays import readable
-    from muster_protocol.agents.method_calls import Called
 
-    called = Called(args.action, (), params)
-    items = stream_blocking(context.client, args.name, called, wait_s, is_text=True)
+    if "timeout_s" in params:
+        raise UsageError("no action has the parameter timeout_s: use --timeout")
+    agent = TextAgentOf(context.client, args.name, wait_s)
+    handle = agent if args.request_id is None else agent.request(args.request_id)
+    items = handle.stream(args.action, **params)
     terminal = context.terminal
     line_end = ""
     try:
         for item in map(readable, items):
             if context.as_json:
-                terminal.write_bytes(render.to_json({"value": item}, one_line=True).encode())
+                fields = {"rewind": item.keep} if isinstance(item, Rewind) else {"value": item}
+                terminal.write_bytes(render.to_json(fields, one_line=True).encode())
+            elif isinstance(item, Rewind):
+                terminal.write_data(line_end)
+                line_end = ""
+                terminal.note(f"the turn was retried: only its first {item.keep} items still count")
             elif text := item if isinstance(item, str) else f"{line_end}{_text(item)}\n":
                 if terminal.is_terminal:
                     text = "\n".join(map(render.clean, text.expandtabs().split("\n")))
@@ -185,6 +204,7 @@ muster state entries cart/anna 2026/ # its entries whose keys begin so
 muster state list                   # what each program takes of the store
 muster state list cart              # the agents of a class with keys
 muster state list orders --failed   # ... of which something has failed
+muster state list support --where status=open
 muster state reset cart/anna        # deletes the state of one of them
 muster state export cart > carts.jsonl
 muster state import cart carts.jsonl
@@ -341,7 +361,9 @@ def _failure_lines(agent: str, row: PlannedRow) -> list[Block]:
     called = _call_text(row.action, row.params)
     times = f" {row.failures} times" if row.failures > 1 else ""
     what = f"{called} has failed{times}"
-    if row.state == "failed":
+    if row.is_parked:
+        what = f"the turn {called} is parked"
+    elif row.state == "failed":
         what += ", and has no retries left"
     elif row.state == "unknown":
         what = f"nobody knows whether {called} was done"
@@ -360,7 +382,7 @@ def _steps_view(result: StateResult) -> list[Block]:
         [
             row.id,
             _call_text(row.action, row.params),
-            STEPS.get(row.state, "planned"),
+            "parked" if row.is_parked else STEPS.get(row.state, "planned"),
             f"{row.failures} of {row.tries}" if row.tries else str(row.failures or ""),
             date(row.due) if row.state == "waiting" else "",
             row.why,
@@ -371,7 +393,14 @@ def _steps_view(result: StateResult) -> list[Block]:
     name = shlex.quote(result.name)
     retry, forget = (f"muster state {verb} {name} ID" for verb in ("retry", "forget"))
     help_ = f"{retry} tries it again now, and {forget} deletes it"
-    return [table, help_] if any(row.why for row in result.planned) else [table]
+    blocks: list[Block] = [table]
+    for row in result.planned:
+        if row.steps:
+            newest = f", the newest {len(row.steps)} of {row.step_count}"
+            blocks.append(f"steps of {row.id}{newest if row.step_count > len(row.steps) else ''}:")
+            steps = [[step.name, step.state, step.key] for step in row.steps]
+            blocks.append(Table(["STEP", "STATE", "KEY"], steps))
+    return [*blocks, help_] if any(row.why for row in result.planned) else blocks
 
 
 def _apart_view(result: StateResult) -> list[Block]:

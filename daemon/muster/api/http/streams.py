@@ -63,7 +63,8 @@ class JsonLines:
 
 class ServerSentEvents:
     """Each item is an unnamed event. The last event is `error` or `end`, because an `EventSource`
-    takes the end of the connection for a failure. An agent's `done` is the data of `end`."""
+    takes the end of the connection for a failure. An agent's `done` is the data of `end`, and its
+    `restart` that of an event of this name."""
 
     media_type = "text/event-stream"
     content_type = f"{media_type}; charset=utf-8"  # requests would assume Latin-1 for any text
@@ -75,8 +76,10 @@ class ServerSentEvents:
     def item(self, item: Any) -> bytes:
         is_error = isinstance(item, StreamError)
         self._has_ended = is_error or getattr(item, "done", False) is True
-        name = b"event: error\n" if is_error else b"event: end\n"
-        return b"%sdata: %s\n" % (name if self._has_ended else b"", _line(item))
+        name = b"event: restart\n" if getattr(item, "restart", False) is True else b""
+        if self._has_ended:
+            name = b"event: error\n" if is_error else b"event: end\n"
+        return b"%sdata: %s\n" % (name, _line(item))
 
     def end(self) -> bytes:
         return b"" if self._has_ended else b"event: end\ndata: {}\n\n"

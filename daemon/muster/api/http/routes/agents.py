@@ -20,16 +20,19 @@ from muster.api.http.declarations import (
 from muster.api.http.errors import ApiError
 from muster.api.http.streams import Duration
 from muster.client import _spans
+from muster.client._requests import Rewind, id_digest
 from muster.client._steps import Outcome
 from muster.client.agents import AsyncAgentOf, answer
 from muster.client.large_calls import ChunkedCall
 from muster_protocol.agents.arrays import readable
 from muster_protocol.agents.chunks import is_large_reply
 from muster_protocol.agents.link import CALL_S
+from muster_protocol.agents.offsets import as_shown
 from muster_protocol.agents.streams import YIELDS
 from muster_protocol.agents.trace_context import w3c_id
+from muster_protocol.base import features
 from muster_protocol.base.wire.framing import encode
-from muster_protocol.control.bases import Result
+from muster_protocol.control.bases import Params, Result
 from muster_protocol.control.programs import StateResult
 from muster_protocol.programs.agent_names import KEY_BYTES_MAX, with_key
 
@@ -75,9 +78,11 @@ class KeyedStreamQuery(StreamQuery, frozen=True, kw_only=True):
 
 
 class StreamLine(Result, frozen=True, kw_only=True):
-    """`value`: an item. The last line has `done` instead, once the action's changes are saved."""
+    """`value`: an item. The last line has `done` instead, once the action's changes are saved.
+    `restart`: discard all items so far, because the durable turn's items follow from the first."""
 
     value: Any = msgspec.UNSET
+    restart: bool | msgspec.UnsetType = msgspec.UNSET
     done: bool | msgspec.UnsetType = msgspec.UNSET
 
 
@@ -114,6 +119,9 @@ async def call(
         if session is not None:
             await _check_single(client, agent)
             fields.update(session=session, request=1)
+            if features.DURABLE_TURNS.in_control(client.minor):
+                request_id = id_digest(request.headers[IDEMPOTENCY_KEY])
+                fields.update(request_id=request_id, id_is_optional=True)
         result = await client.call_agent(fields)
         if result.refusal and result.value == YIELDS:
             raise ApiError("usage", result.why, f"POST /v1/streams/{agent}/{action}")
@@ -168,10 +176,75 @@ async def stream_agent(
     if "timeout_s" in request.body:
         raise ApiError("usage", "no action has the parameter timeout_s", "put it into the query")
     agent = _SmallItems(request.client, _agent(query), query.timeout_s)
-    async with aclosing(agent.stream(query.action, **request.body)) as items:
+    if (key := request.headers.get(IDEMPOTENCY_KEY)) is None:
+        items = agent.stream(query.action, **request.body)
+    else:
+        items = _restarted(agent.request(key).stream(query.action, **request.body))
+    async with aclosing(items):
         async for item in items:
-            yield StreamLine(value=readable(item))
+            is_restart = isinstance(item, Rewind)
+            yield StreamLine(restart=True) if is_restart else StreamLine(value=readable(item))
     yield StreamLine(done=True)
+
+
+async def _restarted(items: AsyncGenerator[Any]) -> AsyncGenerator[Any]:
+    """The items of a request, for a browser: it only has to clear its text at each `Rewind`. One
+    also comes first, because the browser may have reconnected."""
+    kept: list[Any] = []
+    is_first = True
+    async with aclosing(items):
+        async for item in items:
+            if is_first:
+                yield Rewind(0)
+                is_first = False
+            if isinstance(item, Rewind):
+                del kept[item.keep :]
+                for each in (Rewind(0), *kept):
+                    yield each
+            else:
+                kept.append(item)
+                yield item
+    if is_first:
+        yield Rewind(0)
+
+
+class QueryParams(Named, frozen=True, kw_only=True):
+    """The parameters of a query."""
+
+    duration_s: Duration = msgspec.UNSET
+
+
+class StateQuery(Params, frozen=True, kw_only=True):
+    """`where`: the value that each field must have; a dot leads to a nested one. `defaults`: the
+    values that count for states without such a field."""
+
+    where: dict[str, Any] = {}
+    defaults: dict[str, Any] = {}
+
+
+class QueryLine(Result, frozen=True, kw_only=True):
+    """A match, with its `key`, `state` and the `wall` time of its last save. The last line has
+    `done` instead, with the snapshot's `revision`, its `total` of states, and how many of them are
+    `outdated`: saved by other code."""
+
+    key: str | msgspec.UnsetType = msgspec.UNSET
+    state: dict[str, Any] | msgspec.UnsetType = msgspec.UNSET
+    wall: float | msgspec.UnsetType = msgspec.UNSET
+    done: bool | msgspec.UnsetType = msgspec.UNSET
+    revision: int | msgspec.UnsetType = msgspec.UNSET
+    total: int | msgspec.UnsetType = msgspec.UNSET
+    outdated: int | msgspec.UnsetType = msgspec.UNSET
+
+
+async def query_states(request: Incoming[QueryParams, StateQuery]) -> AsyncGenerator[QueryLine]:
+    fields = msgspec.structs.asdict(request.body)
+    async with request.client.stream("states.query", name=request.params.name, **fields) as pages:
+        async for page in pages:
+            for key, wall, state in page.matches:
+                yield QueryLine(key=key, state=as_shown(msgspec.msgpack.decode(state)), wall=wall)
+            if page.is_last:
+                counts = {"total": page.total, "outdated": page.outdated}
+                yield QueryLine(done=True, revision=page.revision, **counts)
 
 
 async def get_state(request: Incoming[Named, None]) -> StateResult:
@@ -202,6 +275,7 @@ _STREAM: Final = Route(
     params=StreamQuery,
     body=dict[str, Any],
     result=StreamLine,
+    headers=(IDEMPOTENCY_KEY,),
     errors=(404,),
     is_stream=True,
 )
@@ -240,5 +314,18 @@ ROUTES: Final = (
         call="GET /v1/states/{name}/{key:path}",
         summary="The saved state of the agent with this key",
         params=KeyedName,
+    ),
+    Route(
+        id="queryStates",
+        call="POST /v1/queries/{name}",
+        summary="The saved states of a keyed class that match, from one snapshot",
+        description="Only a last item with `done` means that all matches have come.",
+        request="states.query",
+        handler=query_states,
+        params=QueryParams,
+        body=StateQuery,
+        result=QueryLine,
+        errors=(404, 409),
+        is_stream=True,
     ),
 )
