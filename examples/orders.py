@@ -62,6 +62,7 @@ class Orders(muster.Agent):
         if self.state.status != "waiting":
             raise muster.Refused("not-waiting", f"this order is {self.state.status}")
         self.state.status = "accepted"
+        muster.cancel(self, Orders.expire)
         self.plan(0.0, Orders.reserve)
 
     @muster.action

@@ -1,7 +1,7 @@
 """A mock of OpenAI's chat API on loopback: `python mock_model.py 8057`.
 
 It repeats the last message, and marks each token with the number of its request. The words `time`
-and `mail` make it call these tools. After the word `hold` it waits, and after `cut` it hangs up.
+and `mail` make it call these tools. After the word `hold` it waits.
 """
 
 import contextlib
@@ -10,7 +10,7 @@ import sys
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-ARGUMENTS = {"time": {"zone": "UTC"}, "mail": {"to": "bob", "text": "Tea?"}, "nonsense": []}
+ARGUMENTS = {"time": {"zone": "UTC"}, "mail": {"to": "bob", "text": "Tea?"}}
 
 
 class MockModel(ThreadingHTTPServer):
@@ -64,8 +64,6 @@ class Handler(BaseHTTPRequestHandler):
             self.delta(content=token)
             if token.startswith("hold#"):
                 self.server.released.wait()
-            if token.startswith("cut#"):
-                return
         for index, name in enumerate(tools):
             head = {"index": index, "id": f"call_{number}_{index}", "type": "function"}
             self.delta(tool_calls=[head | {"function": {"name": name, "arguments": ""}}])

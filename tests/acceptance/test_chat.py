@@ -19,33 +19,34 @@ class Conversation:
         self.stream = self.say(1)
         self.tokens.append([next(self.stream) for _ in range(3)])
         assert len(self.chat.call("history")) == 2, "a running turn is visible"
-        self.has_broken_off = False
+        self.has_rewound = False
 
     def say(self, turn):
-        return self.chat.stream("say", text=self.texts[turn])
+        return self.chat.request(f"turn {turn}").stream("say", text=self.texts[turn])
 
     def go_on(self):
-        try:
-            self.tokens[1].extend(self.stream)
-        except muster.OutcomeUnknown:
-            self.has_broken_off = True
+        for item in self.stream:
+            if isinstance(item, muster.Rewind):
+                del self.tokens[1][item.keep :]
+                self.has_rewound = True
+            else:
+                self.tokens[1].append(item)
         self.tokens.append(list(self.say(2)))
 
     def judge(self, ledger):
         saved = []
         for turn, (text, tokens) in enumerate(zip(self.texts, self.tokens, strict=True)):
             requests = [request for request in ledger if request[0][-1]["content"] == text]
-            assert len(requests) == 1
-            messages, answer = requests[0]
+            assert len(requests) == 1 + (turn == 1 and self.has_rewound)
+            messages, answer = requests[-1]
             assert [message["content"] for message in messages] == [*saved, text]
-            is_broken = turn == 1 and self.has_broken_off
-            assert tokens == (answer[:3] if is_broken else answer)
-            if not is_broken:
-                saved += [text, "".join(answer)]
-        assert [message["content"] for message in self.chat.call("history")] == saved
+            assert tokens == answer
+            saved += [text, "".join(answer)]
+        history = self.chat.call("history")
+        assert [part["content"] for message in history for part in message["parts"]] == saved
 
 
-def test_no_request_is_repeated_no_answers_are_joined_and_no_turn_is_half_saved(lab):
+def test_only_an_interrupted_request_is_repeated_and_no_answers_are_joined(lab):
     model = lab.enter_context(MockModel(address=lab.address))
     cluster = lab.namespaces()
     variables = " ".join(f"--env={name}={value}" for name, value in model.environ.items())
@@ -59,4 +60,4 @@ def test_no_request_is_repeated_no_answers_are_joined_and_no_turn_is_half_saved(
 
     for chat in chats:
         chat.judge(model.ledger)
-    assert {chat.has_broken_off for chat in chats} == {True, False}
+    assert {chat.has_rewound for chat in chats} == {True, False}
