@@ -109,6 +109,29 @@ def postgres(directory: Path) -> Iterator[Servers]:
 
 
 @contextlib.contextmanager
+def synchronous_standby(directory: Path) -> Iterator[None]:
+    """A second server, for which each commit of `postgres` waits. Errors: LocalError."""
+    programs = find("initdb").resolve().parent
+    primary = ["-h", "127.0.0.1", "-p", str(POSTGRES_PORT), "-U", "bench"]
+    copy = [str(programs / "pg_basebackup"), *primary, "-D", "standby", "-R", "-c", "fast"]
+    with _running(copy, directory, POSTGRES_USER) as process:
+        if process.wait():
+            raise LocalError(f"pg_basebackup has failed: {last_line(directory)}")
+
+    def ask(query: str) -> str:
+        psql = [str(programs / "psql"), *primary, "-At", "-c", query, "postgres"]
+        return subprocess.check_output(psql, text=True).strip()
+
+    command = [str(programs / "postgres"), "-D", "standby", "-h", "127.0.0.1", "-k", ""]
+    with _running([*command, "-p", str(POSTGRES_PORT + 1)], directory, POSTGRES_USER):
+        ask("alter system set synchronous_standby_names = '*'")
+        ask("select pg_reload_conf()")
+        state = "select sync_state from pg_stat_replication"
+        wait_for(lambda: ask(state) == "sync", START_TIMEOUT_S, "the standby is not synchronous")
+        yield
+
+
+@contextlib.contextmanager
 def redis(directory: Path, *, is_synced: bool) -> Iterator[Servers]:
     """One server, with the default settings or with a sync for each change."""
     server = find("redis-server")
