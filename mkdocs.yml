@@ -73,6 +73,7 @@ nav:
       - Manage agent data: docs/python/manage-agent-data.md
       - Streams: docs/python/streams.md
       - Turns: docs/python/turns.md
+      - Language models: docs/python/language-models.md
       - Workflows: docs/python/workflows.md
       - Deploy agents: docs/python/deploy-agents.md
       - Agent failures: docs/python/agent-failures.md

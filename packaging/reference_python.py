@@ -61,6 +61,9 @@ SECTIONS: Final = {
     "Write agents": (
         Item("muster.Agent", instance="self", members=_AGENT),
         Item("muster.action"),
+        Item("muster.step"),
+        Item("muster.step_key"),
+        Item("muster.cancel"),
         Item("muster.resource"),
         Item("muster.artifact"),
         Item("muster.ActionContext", "muster.ActionContext", "self.current", members=""),
@@ -82,7 +85,15 @@ SECTIONS: Final = {
         Item("muster.Client", members=""),
         Item("muster.AsyncClient", "muster.AsyncClient", "cluster"),
     ),
-    "Call agents": (_handle("Agent handle", "agents.AsyncAgentOf", "agent"),),
+    "Call agents": (
+        _handle("Agent handle", "agents.AsyncAgentOf", "agent"),
+        _handle("Request", "_requests.AsyncRequest", "request"),
+        Item("muster.Rewind", members=""),
+    ),
+    "pydantic-ai": (
+        Item("muster.pydantic_ai.SavedSteps", members=""),
+        Item("muster.pydantic_ai.LiveText", instance="run"),
+    ),
     "Queues": (
         _handle("Queue handle", "typed.queue.AsyncQueue", "queue"),
         _handle("Consumer", "typed.queue.AsyncWork", "work"),
@@ -246,8 +257,9 @@ def _members(kind: type, item: Item) -> Iterator[str]:
         listed.append(f"- **`{prefix}{name}`**: {body}")
     yield "\n\n".join(listed)
     for name, method in methods:
-        yield f"#### {prefix}{name}"
-        yield code(_call(f"{prefix}{name}", method, is_method=True), "python")
+        title = item.instance if name == "__call__" else f"{prefix}{name}"
+        yield f"#### {title}{'()' if name == '__call__' else ''}"
+        yield code(_call(title, method, is_method=True), "python")
         yield from _docstring(inspect.getdoc(getattr(kind, name)) or "")
         if name in aliases:
             yield f"Its earlier name `{aliases[name]}` works, too."
@@ -264,7 +276,8 @@ def _callables(kind: type) -> dict[str, Any]:
     for base in _own_classes(kind):
         for name, member in vars(base).items():
             is_property = isinstance(member, property | functools.cached_property)
-            if not name.startswith("_") and (is_property or inspect.isfunction(member)):
+            is_public = not name.startswith("_") or name == "__call__"
+            if is_public and (is_property or inspect.isfunction(member)):
                 members.setdefault(name, member)
     return members
 

@@ -26,6 +26,7 @@ TOPICS = (
     "agent-state",
     "keyed-agents",
     "turns",
+    "language-models",
     "streams",
     "workflows",
     "deploy-agents",
