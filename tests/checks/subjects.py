@@ -18,7 +18,7 @@ from testkit.releases import ROOT
 SUBJECTS: Final = {
     "access": "access api_guards program_rights release_rights",
     "agents": """agent* asyncio_libraries blob_calls call_outcomes executor opentelemetry pool_data
-        queue* resources streams stuck_threads traces values variable* bulk_saves""",
+        queue* resources streams stuck_threads traces values variable* bulk_saves durable_turns*""",
     "api": "api_* http_api remote",
     "backups": "backup lost_pages restore_one_agent restore_one_program whole_backup",
     "base": """addresses firewalls flight_records hostile* mesh no_pickle notify wall_clock
@@ -43,6 +43,7 @@ SUBJECTS: Final = {
     "packaging": "packag* release",
     "postgres": "postgres*",
     "programs": "cron deployments jobs programs scrambled_reasons",
+    "pydantic_ai": "pydantic_ai*",
     "runtime": "agents agents_page queue_* resources stuck_threads variable*",
     "scheduler": """deployments failover* fencing gpus_swarm groups image_digests jobs keeper*
         maintenance member_updates names placement* ports programs* resolvers rollback_note
@@ -110,6 +111,7 @@ ON_HOSTS: Final = {
     "acceptance-postgres_operations": OnHosts(6),
     "acceptance-postgres_proxy": OnHosts(7, "postgres"),
     "acceptance-project": OnHosts(4, "compose"),
+    "acceptance-refunds": OnHosts(2.5, "agents runtime pydantic_ai", is_heavy=True),
     "acceptance-releases": OnHosts(6, "programs scheduler", is_heavy=True),
     "acceptance-remote": OnHosts(1.5, "access api client"),
     "acceptance-replicas": OnHosts(3.5, "compose scheduler"),

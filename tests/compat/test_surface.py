@@ -9,6 +9,7 @@ import zlib
 import pytest
 
 import muster
+import muster.pydantic_ai
 import muster.testing
 from compat.promises import PACKAGES, documented_names, promises, public_library
 from compat.test_promises import PROMISED, broken
@@ -52,6 +53,7 @@ def test_the_reference_has_the_exported_names_and_the_handles_of_the_client() ->
     exported |= {
         f"muster.testing.{n}" for n, each in vars(muster.testing).items() if callable(each)
     }
+    exported |= {f"muster.pydantic_ai.{name}" for name in muster.pydantic_ai.__all__}
     assert {
         path for path in documented_names() if not path.startswith("muster.client.")
     } == exported

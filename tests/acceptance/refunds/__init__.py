@@ -1,0 +1,1 @@
+"""The agent and the outside services of `test_refunds.py`."""
