@@ -2,6 +2,7 @@
 record each commit with its time, and a restore has to agree with them."""
 
 import datetime
+import shutil
 import time
 
 import pytest
@@ -160,7 +161,7 @@ def test_a_restore_needs_free_space_on_each_server(archived):
 @pytest.mark.soak
 def test_a_deleted_segment_is_a_problem_and_the_times_stay_true(archived, shared_lab):
     archived.switch_segment()
-    archived.await_file(archived.switch_segment()).unlink()
+    shutil.rmtree(archived.await_file(archived.switch_segment()))
     delay_s = archived.await_problem("which muster has put back", time.time())
     shared_lab.report(f"a segment that the primary still has: a problem after {delay_s:.0f} s")
     archived.cluster.run("muster postgres archive db")
@@ -169,7 +170,7 @@ def test_a_deleted_segment_is_a_problem_and_the_times_stay_true(archived, shared
     file = archived.await_file(lost := archived.switch_segment())
     archived.await_file(archived.switch_segment())
     archived.cluster.run_everywhere(f"rm {DIRECTORY}/data/pg_wal/{lost}")
-    file.unlink()
+    shutil.rmtree(file)
     delay_s = archived.await_problem(f"lacks the WAL segment {lost}", time.time())
     shared_lab.report(f"a segment without a copy: a problem after {delay_s:.0f} s")
     until(lambda: len(archived.restorable()) == 2, "no backup follows the gap")

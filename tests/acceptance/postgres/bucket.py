@@ -1,9 +1,8 @@
-"""rclone's S3 server, which checks signatures, and keeps each object as a file."""
+"""MinIO as the S3 server. It checks signatures, and keeps each object as a directory."""
 
 import contextlib
 import os
 import shutil
-import socket
 import subprocess
 
 import pytest
@@ -20,16 +19,17 @@ class Bucket:
     """It is outside the hosts, and ends with the lab. `options` name it in a command."""
 
     def __init__(self, lab):
-        self._rclone = shutil.which("rclone", path=PATH)
-        verbs = self._rclone and subprocess.check_output([self._rclone, "serve", "--help"])
-        if not verbs or b" s3 " not in verbs:
-            pytest.skip("needs rclone 1.65 or later: see .ci/install")
+        self._minio = shutil.which("minio", path=PATH) or pytest.skip(
+            "needs minio: see .ci/install"
+        )
         self._lab = lab
         self.directory = lab.work / "s3/backups"
         self.directory.mkdir(parents=True)
-        make = "openssl req -x509 -newkey rsa:2048 -nodes -keyout s3.key -out shared/s3.pem"
+        (lab.work / "certs").mkdir()
+        make = "openssl req -x509 -newkey rsa:2048 -nodes -keyout private.key -out public.crt"
         make += f" -subj /CN={lab.address}"  # pgBackRest 2.45 ignores an address in a SAN
-        subprocess.run(make.split(), cwd=lab.work, check=True, capture_output=True)
+        subprocess.run(make.split(), cwd=lab.work / "certs", check=True, capture_output=True)
+        shutil.copy(lab.work / "certs/public.crt", lab.shared / "s3.pem")
         self.keys = f"AWS_ACCESS_KEY_ID={KEY} AWS_SECRET_ACCESS_KEY={SECRET}"
         self._start()
         lab.callback(self._stop)
@@ -40,17 +40,12 @@ class Bucket:
 
     def _start(self):
         lab = self._lab
-        options = f"--addr {lab.address}:{PORT} --cert shared/s3.pem --key s3.key"
-        options += f" --auth-key {KEY},{SECRET} --dir-cache-time 0 --config /dev/null"
-        with (lab.work / "s3.log").open("a") as log:
-            argv = [self._rclone, "serve", "s3", "s3", *options.split()]
-            self._server = subprocess.Popen(argv, cwd=lab.work, stdout=log, stderr=log)
-
-        def listens():
-            with socket.socket() as trial:
-                return trial.connect_ex((lab.address, PORT)) == 0
-
-        until(listens, "the S3 server does not listen")
+        argv = self._minio, "server", f"--address={lab.address}:{PORT}", "--certs-dir=certs", "s3"
+        environ = {"MINIO_ROOT_USER": KEY, "MINIO_ROOT_PASSWORD": SECRET, "HOME": str(lab.work)}
+        environ |= {"MINIO_BROWSER": "off", "MINIO_UPDATE": "off", "PATH": os.defpath}
+        with (lab.work / "s3.log").open("w") as log:
+            self._server = subprocess.Popen(argv, cwd=lab.work, env=environ, stdout=log, stderr=log)
+        until(lambda: "API: " in (lab.work / "s3.log").read_text(), "the S3 server does not start")
 
     def _stop(self):
         self._server.kill()
