@@ -50,7 +50,6 @@ def save(
 
 def _save(context: Context, name: str, path: Path) -> m.Part:
     row = servers.until(context, name, lambda each: each.primary or each.needs_recovery)
-    wall = time.time()
     digest = hashlib.sha256()
     path.parent.mkdir(exist_ok=True)
     with replacing(path) as file:
@@ -60,6 +59,7 @@ def _save(context: Context, name: str, path: Path) -> m.Part:
             file.write(data)
 
         servers.run_beside(context, row, row.primary, servers.tool("backup"), write=write)
+    wall = time.time()  # its WAL has the commits up to its end
     return m.Part(bytes=path.stat().st_size, sha256=digest.hexdigest(), node=row.primary, wall=wall)
 
 

@@ -59,7 +59,9 @@ def archive(args: argparse.Namespace, context: Context) -> int:
     repository, file = _with_passphrase(args, repository)
     found = _try(context, row, repository, settings, replaces=args.replace)
     if not found[row.primary].has_stanza:
-        adopted = (x for x in found[row.primary].stanzas if x not in settings.stanzas)
+        adopted = [x for x in found[row.primary].stanzas if x not in settings.stanzas]
+        for stanza in adopted:
+            context.terminal.note(f"{name} takes the place of {stanza}, which will expire")
         settings = replace(settings, stanzas=(*adopted, *settings.stanzas))
     context.client.call(
         "postgres.archive", name=name, archive=settings, repository=repository, is_on=True

@@ -23,7 +23,7 @@ from muster.store.commands import manifest as m
 from muster_protocol.control.postgres import DatabaseRow, PatroniValue, RepositoryResult
 from muster_protocol.errors import LocalError, UsageError
 from muster_protocol.programs.postgres import restores as r
-from muster_protocol.programs.postgres.archives import Repository
+from muster_protocol.programs.postgres.archives import Archive, Repository
 from muster_protocol.units import format_size
 
 if TYPE_CHECKING:
@@ -107,7 +107,7 @@ def _check_options(args: argparse.Namespace) -> None:
         if args.backup is not None:
             raise UsageError(f"name a database, or run: muster restore DIR --only {args.name}")
         if args.copy is not None or not (args.source or args.at):
-            raise UsageError("name the database to restore; or restore all, with --from or --at")
+            raise UsageError("name the database after the servers, as in: restore db shop --at 10m")
         return
     repositories.refuse_unused(args, ("yes",), "for one database, which replaces nothing")
     if not args.database:
@@ -235,17 +235,13 @@ def _restore_all(
     if present and not args.yes and not context.is_confirmed(question):
         return Exit.FAILED
     done = _run(context, row, host, request)
-    assert request.repository is not None
-    repository = request.repository
-    if stored.repository is None or stored.repository.location == repository.location:
-        own = stored.archive if stored.repository and stored.archive else done.archive
-        archive = replace(own, location=repository.location).with_stanzas(*done.archive.stanzas)
-        context.client.call("postgres.archive", name=name, archive=archive, repository=repository)
     config = msgspec.json.encode(PatroniValue(done.config))
     context.client.call("postgres.await-backup", name=name, config=config, holds_programs=False)
     row = servers.until(context, name, lambda each: host in waiting(each))
     servers.run_beside(context, row, host, servers.tool("take-restored"))
     context.client.call("postgres.found", name=name, node=host, source="backup")
+    assert request.repository is not None
+    _remember(context, name, request.repository, done.archive, stored)
     context.terminal.note(f"the standbys clone {host}; all hosts keep their former data aside")
     servers.until(context, name, lambda each: each.is_writable)
     lines = [
@@ -257,3 +253,14 @@ def _restore_all(
     ]
     context.show(RestoreResult(name=name, database="", wall=done.wall), lambda _: lines)
     return Exit.OK
+
+
+def _remember(
+    context: Context, name: str, used: Repository, theirs: Archive, stored: RepositoryResult
+) -> None:
+    """Let `muster postgres archive` go on with this repository, unless the servers have another."""
+    if stored.repository is None or stored.repository.location == used.location:
+        own = stored.archive if stored.repository and stored.archive else theirs
+        archive = replace(own, location=used.location).with_stanzas(*theirs.stanzas)
+        keys = stored.repository or used
+        context.client.call("postgres.archive", name=name, archive=archive, repository=keys)

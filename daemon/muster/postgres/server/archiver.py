@@ -44,14 +44,18 @@ PRESENCE_FILE: Final = "archiver"
 """A server that was started with release 0.6.0 lacks this, and would write no script."""
 
 SCRIPT: Final = f"""
-cd "$PGDATA" && . "$PGHOST/{VARIABLES_FILE}" || exit 1
+cd "$PGDATA" || exit 1
+if [ "$(ls pg_wal/archive_status | grep -c ready)" -gt {{limit}} ]; then
+    echo "$1 is dropped, because too much WAL waits for the repository" >&2
+    exit 0
+fi
+. "$PGHOST/{VARIABLES_FILE}"
 seconds=60
 if ! pg_isready --quiet --port="$PGBACKREST_PG1_PORT"; then
     [ -e "$PGHOST/{FAILURE_FILE}" ] && exit 1
     seconds=15
 fi
-output=$(timeout --signal=KILL $seconds pgbackrest archive-push {IO_TIMEOUT} \\
-    --archive-push-queue-max={{limit}} "$1" 2>&1)
+output=$(timeout --signal=KILL $seconds pgbackrest archive-push {IO_TIMEOUT} "$1" 2>&1)
 code=$?
 printf %s "$output" | sed -e '/\\*\\*\\*/,$d' -e '$a\\' >&2
 [ $code = 0 ] && exec rm -f "$PGHOST/{FAILURE_FILE}"
@@ -59,8 +63,9 @@ touch "$PGHOST/{FAILURE_FILE}"
 exit 1
 """
 """A server that stops, and Patroni before a rewind, push each waiting segment. They give up after
-one failure, because the next primary has that WAL, too. pgBackRest checks the queue only before a
-push, hence the timeout. The dump of an HTTP exchange may have a key, so it is cut off."""
+one failure, because the next primary has that WAL, too. The queue is limited here, and not by
+pgBackRest, which may be missing. That happens only between two pushes, hence the timeout. The
+dump of an HTTP exchange may have a key, so it is cut off."""
 
 POSITION: Final = f"""
 SELECT pg_walfile_name(pg_current_wal_lsn()), current_setting('archive_mode') <> 'off'
@@ -124,6 +129,8 @@ class Archiver:
             self._write(
                 VARIABLES_FILE, "".join(f"export {x}={shlex.quote(y)}\n" for x, y in variables)
             )
+            tool.has_own_wal = True  # only a primary reads WAL here
+        if archive is not None:
             self._write_script()
         self._job = _Job(Archiving(archive), tool) if archive else None
 
@@ -156,8 +163,7 @@ class Archiver:
 
     def _tick(self, job: _Job) -> None:
         state, tool = job
-        if tool is not None:
-            self._write_script()
+        self._write_script()
         try:
             role, head = self._role()
         except LocalError as error:  # the server's own checks report this
@@ -212,13 +218,21 @@ class Archiver:
         if has_pushed:
             log("the archive has lacked WAL segments, which this server has added")
             state.on_repair(time.monotonic())
-        for stanza in c.expired(coverage, self._others, state.archive, wall=time.time()):
-            tool.delete(stanza)
+        self._expire(coverage, state.archive, tool)
         return coverage
+
+    def _expire(self, own: c.Coverage, archive: a.Archive, tool: PgBackRest) -> None:
+        """Keys that may not delete must not keep the check from passing."""
+        try:
+            for stanza in c.expired(own, self._others, archive, tool.last_commit, wall=time.time()):
+                self._others = [each for each in self._others if each.stanza != stanza]
+                tool.delete(stanza)
+        except LocalError as error:
+            self._log_once(f"an expired stanza cannot be deleted: {error}")
 
     def _spans(self, own: c.Coverage, tool: PgBackRest, *, is_current: bool) -> list[a.Span] | None:
         """None if they are unknown."""
-        chains = [*c.chains_of(self._others), *own.chains]
+        chains = [*c.chains_of(self._others, c.born_of(own.backups)), *own.chains]
         closed = (replace(each, is_open=each.is_open and is_current) for each in chains)
         try:
             return [c.span_of(each, tool.last_commit) for each in closed]
@@ -231,7 +245,9 @@ class Archiver:
             raise LocalError(TABLESPACES)
         archive = job.state.archive
         sizes = msgspec.json.decode(run_tool(*PSQL, text=SIZES, variables=SESSION))
-        notes = msgspec.json.encode(c.Notes(archive, job.state.coverage.gaps, sizes)).decode()
+        own = job.state.coverage
+        born = min(c.born_of(own.backups), time.time())
+        notes = msgspec.json.encode(c.Notes(archive, own.gaps, sizes, born)).decode()
         options = [
             f"--stanza={tool.stanza}",
             f"--type={kind}",
@@ -242,12 +258,13 @@ class Archiver:
             "--compress-type=zst",
             "--compress-level=3",
             "--start-fast",
+            "--no-resume",  # a former primary may still write to that backup
             "--archive-timeout=600",
         ]
         output = tempfile.TemporaryFile(dir=self._place.runtime)  # noqa: SIM115 (`_finish_backup`)
         process = subprocess.Popen(  # noqa: S603 (fixed words)
             ["nice", "pgbackrest", "backup", *options],  # noqa: S607 (the worker sets PATH)
-            env=os.environ | tool.variables | patient_session(self._place),
+            env=os.environ | tool.variables | patient_session(self._place) | {"TZ": "UTC"},
             stdout=output,
             stderr=output,
         )
@@ -255,11 +272,11 @@ class Archiver:
         log(f"a base backup of the type {kind} begins")
 
     def _finish_backup(self, current: _Job | None) -> None:
-        """One for former options is ended, and pgBackRest resumes it if it can."""
+        """That of a former primary is ended, and so is one for former options."""
         if self._backup is None:
             return
         job, process, output = self._backup
-        if job is not current:
+        if job is not current or not has_files_of_primary(self._place):
             process.terminate()
         if process.poll() is None:
             return

@@ -36,7 +36,10 @@ IO_TIMEOUT: Final = "--io-timeout=20"
 
 CONTACT_TIMEOUT_S: Final = 30.0
 TIMEOUT_S: Final = 120.0
-"""For one segment, or one listing."""
+"""For one segment, or one directory."""
+
+BULK_TIMEOUT_S: Final = 3_600.0
+"""To list or delete a whole stanza."""
 
 NOTES: Final = "muster"
 """The key of a backup's annotation."""
@@ -54,6 +57,8 @@ class PgBackRest:
         self._repository = repository
         self.temporary = place.runtime / "wal"
         """A directory for two segments, which no other process may use meanwhile."""
+        self.has_own_wal = False
+        """This server is the primary, so its files have the contents that their names say."""
         self._paths: dict[str, dict[str, str]] = {}
         """Those of the WAL files in each stanza, by name, as of its last inventory."""
         self._last_commits: dict[tuple[str, int], float] = {}
@@ -165,7 +170,9 @@ class PgBackRest:
 
     def inventory(self, stanza: str) -> c.Inventory:
         """The backups are read after the WAL, so an expiry meanwhile does not look like a gap."""
-        found = map(_FILE.search, self._list(f"archive/{stanza}", "--recurse"))
+        found = map(
+            _FILE.search, self._list(f"archive/{stanza}", "--recurse", timeout_s=BULK_TIMEOUT_S)
+        )
         self._paths[stanza] = {each[1] or each[2]: each.string for each in found if each}
         files = frozenset(self._paths[stanza])
         info = self.info(stanza)
@@ -239,7 +246,8 @@ class PgBackRest:
             paths = [directory / (names[0][:8] + name[8:]) for name in names]
             for name, path in zip(names, paths, strict=True):
                 local = self._place.data / "pg_wal" / name
-                if not (stanza == self.stanza and _copy_if_present(local, path)):
+                is_own = self.has_own_wal and stanza == self.stanza
+                if not (is_own and _copy_if_present(local, path)):
                     self._fetch(stanza, name, path)
             # It ends with an error unless a record ends with the last segment.
             dump = subprocess.run(  # noqa: S603 (PostgreSQL's own tool)
@@ -273,7 +281,7 @@ class PgBackRest:
 
     def delete(self, stanza: str) -> None:
         self.run("stop", stanza=stanza)
-        self.run("stanza-delete", "--force", stanza=stanza, timeout_s=a.DAY_S)
+        self.run("stanza-delete", "--force", stanza=stanza, timeout_s=BULK_TIMEOUT_S)
 
 
 def _copy_if_present(segment: Path, target: Path) -> bool:

@@ -30,11 +30,14 @@ def plan_restore(
     report("reading the repository")
     inventories = _inventories(place, tool, request, report)
     stanzas = [each.stanza for each in inventories]
+    if request.lineage is None and len(stanzas) > 1:
+        report(f"it uses {stanzas[-1]}; --stanza takes an earlier one: {', '.join(stanzas[:-1])}")
+    is_live = stanzas[-1:] == [tool.stanza] and has_files_of_primary(place) and read_head(place)[1]
+    chains = c.chains_of(inventories)
     try:
-        return c.plan(c.chains_of(inventories), request.at, tool.last_commit), stanzas
+        return c.plan(chains, request.at, tool.last_commit, is_complete=not is_live), stanzas
     except c.NotRestorable:
-        is_live = stanzas[-1:] == [tool.stanza] and has_files_of_primary(place)
-        if not (is_live and read_head(place)[1]):
+        if not is_live:
             raise
     report("archiving the newest WAL")
     run_sql("SELECT txid_current()")  # only a later commit shows that nothing is missing

@@ -19,7 +19,7 @@ import shutil
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Final
 
@@ -44,12 +44,13 @@ RESERVE_BYTES: Final = 2**30
 
 INCOMPLETE: Final = "_incomplete"
 NAME_LENGTH_MAX: Final = 63
-ERRORS_MAX: Final = 20
+ERRORS_MAX: Final = 200
 
 WAL_BYTES_MAX: Final = 2 * 2**30
 """The WAL of the load that a server retains, with the default settings."""
 
 FETCH_WAL: Final = (
+    "[ %f \\> {last} ] && exit 1; "
     'pgbackrest --stanza={stanza} archive-get %f "%p" && exec touch {position}/%f; '
     "[ $? = 1 ] && exit 1; exit 126"
 )
@@ -188,10 +189,11 @@ class _Restore:
         data.rename(self._scratch.restored)
         return replace(result, config=config)
 
+    @contextlib.contextmanager
     def _replayed(
         self, tool: PgBackRest, plan: c.Plan, left_out: Sequence[str], *, copy_bytes: int
-    ) -> contextlib.AbstractContextManager[None]:
-        """Fetch the backup, and return its server."""
+    ) -> Iterator[None]:
+        """Fetch the backup, and run its server."""
         scratch = self._scratch
         backup = plan.backup
         stanza = plan.chain.inventory.stanza
@@ -207,23 +209,28 @@ class _Restore:
             raise LocalError(f"the base backup cannot be fetched: {tool.reason(output)}")
         position = scratch.data.with_name("fetched")
         position.mkdir(exist_ok=True)
-        fetch = FETCH_WAL.format(stanza=stanza, position=shlex.quote(str(position)))
+        fetch = FETCH_WAL.format(
+            stanza=stanza, last=plan.last_segment, position=shlex.quote(str(position))
+        )
         recovery = {
             "restore_command": fetch,
-            "recovery_target_timeline": str(plan.timeline),
+            "recovery_target_timeline": str(int(plan.last_segment[:8], 16)),
             "ignore_invalid_pages": "on" if left_out else "off",  # their files have only zeros
         }
         if plan.has_target:
             high, low = divmod(c.stop_position(plan, partial(tool.commits_in, plan.chain)), 2**32)
             recovery["recovery_target_lsn"] = f"{high:X}/{low:X}"
             recovery |= {"recovery_target_inclusive": "off", "recovery_target_action": "promote"}
-        total = plan.chain.last - c.number_of(backup.first) + 1
+        total = plan.last - c.number_of(backup.first) + 1
 
         def detail() -> str:
             return f"{len(list(position.glob('?' * 24)))} of at most {total} segments"
 
         variables = tool.variables | {"PGBACKREST_PG1_PATH": str(scratch.data)}
-        return scratch.server(recovery, variables, lambda: self._show("replaying WAL", detail))
+        with scratch.server(recovery, variables, lambda: self._show("replaying WAL", detail)):
+            if not (plan.has_target or (position / plan.last_segment).exists()):
+                raise LocalError(f"the replay has ended before the segment {plan.last_segment}")
+            yield
 
     # --- the copy ---------------------------------------------------------------------------------
 
@@ -249,11 +256,15 @@ class _Restore:
         step = "loading the database", lambda: max(self._size_of(UNFINISHED), 0), size_bytes
         (dump_code, load_code), output = self._pipeline([dump, load], self._session, step)
         messages = (" ".join(x.split()) for x in re.split("(?m)^pg_restore: ", output))
-        errors = [each[:ERROR_LENGTH_MAX] for each in messages if each][:ERRORS_MAX]
+        errors = [each[:ERROR_LENGTH_MAX] for each in messages if each]
         if dump_code or load_code not in (0, 1) or self._size_of(UNFINISHED) < 0:
             raise LocalError(
                 f"the database cannot be loaded: {'; '.join(errors[:1] + errors[1:][-1:])}"
             )
+        if len(errors) > ERRORS_MAX:
+            errors[ERRORS_MAX:] = [
+                f"{len(errors) - ERRORS_MAX} more errors, which may concern any table"
+            ]
         copy = self._request.copy
         if load_code:
             copy = self._incomplete_name(copy)

@@ -149,9 +149,10 @@ class Steps:
             self._gate_for = wanted
 
     def _configure_archiver(self, database: Database) -> None:
-        """Each change of the keys comes with a new `Archive.request`."""
-        archive = database.wanted_archive if database.generation else None
-        if (archive, database.generation) != self._archiver_for:
+        """Each change of the keys comes with a new `Archive.request`. Between two generations, the
+        last WAL still goes to the former one's stanza."""
+        archive = database.wanted_archive
+        if database.generation and (archive, database.generation) != self._archiver_for:
             repository = None
             if archive is not None:
                 repository = self._client.call(

@@ -21,6 +21,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Final, Literal
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from muster_protocol.errors import LocalError
 from muster_protocol.programs.postgres.archives import DAY_S, Archive, Span
@@ -65,11 +66,13 @@ class History(Struct, frozen=True):
 
 
 class Notes(Struct, frozen=True):
-    """The facts at the start of a backup. `sizes`: in bytes, by database."""
+    """The facts at the start of a backup. `sizes`: in bytes, by database. `born`: when the first
+    backup of its stanza began, which may have expired."""
 
     archive: Archive = Archive()
     gaps: tuple[str, ...] = ()
     sizes: dict[str, int] = {}
+    born: float = 0.0
 
 
 class Backup(Struct, frozen=True, kw_only=True):
@@ -112,12 +115,14 @@ class Head(Struct, frozen=True):
 
 
 class Chain(Struct, frozen=True):
-    """`last`: the number of its last segment. `is_open`: the primary goes on with it."""
+    """`last`: the number of its last segment. `is_open`: the primary goes on with it. `limit`: when
+    a later generation began. What these servers have written since is another database's."""
 
     inventory: Inventory
     backups: tuple[Backup, ...]
     last: int
     is_open: bool
+    limit: float = math.inf
 
     def segments_backwards(self) -> Iterator[int]:
         """The segments in which to look for its last commit. The steps grow, because a bulk load
@@ -187,47 +192,63 @@ def _runs(numbers: Sequence[int]) -> Iterator[tuple[int, int]]:
         yield run[0], run[-1]
 
 
-def chains_of(inventories: Sequence[Inventory]) -> list[Chain]:
-    return [chain for each in inventories for chain in cover(each).chains]
+def born_of(backups: Sequence[Backup]) -> float:
+    """When their generation began to archive; infinite if it has not."""
+    return min((each.notes.born or each.began for each in backups), default=math.inf)
 
 
-def expired(
-    own: Coverage, others: Sequence[Inventory], archive: Archive, *, wall: float
-) -> list[str]:
-    """The former stanzas that are no longer needed, because this generation covers the whole
-    retention. If this is a rehearsal, the live servers keep adding backups, so theirs stays."""
-    horizon = wall - archive.keep_days * DAY_S
-    if not (own.chains and own.chains[0].backups[0].ended < horizon):
-        return []
-
-    def is_over(backup: Backup) -> bool:
-        theirs = backup.notes.archive
-        return backup.ended + theirs.interval_s < min(horizon, wall - theirs.keep_days * DAY_S)
-
-    return [each.stanza for each in others if each.backups and is_over(each.backups[-1])]
+def chains_of(inventories: Sequence[Inventory], limit: float = math.inf) -> list[Chain]:
+    """Those of successive generations, the oldest first. `limit`: when the next one began."""
+    chains: list[Chain] = []
+    for inventory in reversed(inventories):
+        earlier = (each for each in cover(inventory).chains if each.backups[0].ended <= limit)
+        chains[:0] = (replace(each, limit=limit) for each in earlier)
+        limit = min(limit, born_of(inventory.backups))
+    return chains
 
 
 LastCommit = Callable[[Chain], float]
 """The time of a chain's last commit; 0 if it has none."""
 
 
+def expired(
+    own: Coverage, others: Sequence[Inventory], archive: Archive, last: LastCommit, *, wall: float
+) -> list[str]:
+    """The former stanzas that are no longer needed, because this generation covers the whole
+    retention. One that went on after this generation's beginning belongs to other servers."""
+    horizon = wall - archive.keep_days * DAY_S
+    if not (own.chains and own.chains[0].backups[0].ended < horizon):
+        return []
+
+    def is_over(other: Inventory) -> bool:
+        theirs = wall - other.backups[-1].notes.archive.keep_days * DAY_S
+        ended = max(end_of(cover(other).chains, last), other.backups[-1].ended)
+        return ended <= min(born_of(own.backups), theirs)
+
+    return [each.stanza for each in others if each.backups and is_over(each)]
+
+
 def span_of(chain: Chain, last_commit: LastCommit) -> Span:
     """In whole seconds, so that each printed time can be typed again."""
     since = chain.backups[0].ended
-    return Span(since, None if chain.is_open else max(since, math.floor(last_commit(chain))))
+    if chain.is_open:
+        return Span(since, None)
+    return Span(since, max(since, math.floor(min(last_commit(chain), chain.limit))))
 
 
 class Plan(Struct, frozen=True):
-    """A restore as of `wall`. Unless it `has_target`, it replays the whole chain."""
+    """A restore as of `wall`, which needs no segment after `last`. Unless it `has_target`, it
+    replays all of those."""
 
     chain: Chain
     backup: Backup
     wall: float
-    has_target: bool
+    last: int
+    has_target: bool = False
 
     @property
-    def timeline(self) -> int:
-        return self.chain.inventory.history.timeline_of(self.chain.last)
+    def last_segment(self) -> str:
+        return self.chain.inventory.history.name_of(self.last)
 
 
 class NotRestorable(LocalError):
@@ -250,7 +271,7 @@ def heads(inventories: Sequence[Inventory], last_commit: LastCommit) -> list[Inv
     def is_succeeded(inventory: Inventory) -> bool:
         ended = end_of(cover(inventory).chains, last_commit)
         return any(
-            inventory.stanza in other.lineage and ended <= other.backups[0].ended
+            inventory.stanza in other.lineage and ended <= born_of(other.backups)
             for other in begun
             if other is not inventory
         )
@@ -258,15 +279,21 @@ def heads(inventories: Sequence[Inventory], last_commit: LastCommit) -> list[Inv
     return [each for each in begun if not is_succeeded(each)]
 
 
-def plan(chains: Sequence[Chain], at: float | None, last_commit: LastCommit) -> Plan:
-    """`chains`: the oldest first, and none of them open. `at`: None for the newest state. Errors:
+def plan(
+    chains: Sequence[Chain], at: float | None, last_commit: LastCommit, *, is_complete: bool = True
+) -> Plan:
+    """`chains`: the oldest first, and none of them open. `at`: None for the newest state.
+    `is_complete`: no primary has newer WAL, so the end of a backup needs no later commit. Errors:
     NotRestorable."""
     for chain in reversed(chains):
         if at is None:
-            return Plan(chain, chain.backups[-1], end_of([chain], last_commit), has_target=False)
-        earlier = [each for each in chain.backups if each.ended <= at]
-        if earlier and (at <= last_commit(chain) or at == chain.backups[0].ended):
-            return Plan(chain, earlier[-1], at, has_target=at < last_commit(chain))
+            return Plan(chain, chain.backups[-1], end_of([chain], last_commit), chain.last)
+        if not (earlier := [each for each in chain.backups if each.ended <= at <= chain.limit]):
+            continue
+        if at <= last_commit(chain):
+            return Plan(chain, earlier[-1], at, chain.last, has_target=at < last_commit(chain))
+        if is_complete and at == earlier[-1].ended:
+            return Plan(chain, earlier[-1], at, number_of(earlier[-1].last))
     raise NotRestorable([span_of(chain, last_commit) for chain in chains])
 
 

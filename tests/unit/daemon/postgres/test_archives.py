@@ -2,8 +2,10 @@
 
 import json
 import os
+import shutil
 import subprocess
 import time
+from types import SimpleNamespace
 
 import pytest
 
@@ -130,7 +132,7 @@ def test_a_passphrase_survives_the_editor_that_has_saved_it(tmp_path):
 
 @pytest.fixture
 def place(tmp_path):
-    (tmp_path / "data").mkdir()
+    (tmp_path / "data/pg_wal/archive_status").mkdir(parents=True)
     variables = {"PGHOST": str(tmp_path), "PGDATA": str(tmp_path / "data")}
     settings = {"MUSTER_POSTGRES": '{"directory": "/srv/db", "version": 15}'}
     return Place(variables | settings | {"MUSTER_PROGRAM": "db", "MUSTER_NODE": "a"})
@@ -155,12 +157,20 @@ def test_a_push_gets_its_secrets_from_the_environment_and_logs_none(place):
     echo = 'echo "$PGBACKREST_REPO1_CIPHER_PASS" >"$PGHOST/got"'
     done, calls = push(place, pg_isready="", pgbackrest=f"{echo}; echo '{HTTP_ERROR}'; exit 39")
     assert (place.runtime / "got").read_text() == f"{REPOSITORY.passphrase}\n"
-    assert "--archive-push-queue-max=" in calls
     assert "archive-async" not in calls
     assert (done.returncode, "403" in done.stderr) == (1, True)
     assert "AKIAKEY" not in calls + done.stderr
     reason = PgBackRest(place, REPOSITORY, "").reason(HTTP_ERROR)
     assert reason == "HTTP request failed with 403 (Forbidden): InvalidAccessKeyId"
+
+
+def test_wal_is_dropped_before_it_fills_the_disk_even_without_pgbackrest(place, monkeypatch):
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=30 * 16 * 2**20))
+    codes = []
+    for number in range(12):
+        (place.data / f"pg_wal/archive_status/{number:024X}.ready").touch()
+        codes.append(push(place, pg_isready="", pgbackrest="exit 127")[0].returncode)
+    assert codes == [1] * 10 + [0] * 2
 
 
 def test_a_server_that_is_down_tries_a_dead_repository_only_once(place):
@@ -176,7 +186,6 @@ def test_a_server_that_is_down_tries_a_dead_repository_only_once(place):
 
 def test_musters_archive_is_late_sooner_than_an_operators(place):
     ready = place.data / f"pg_wal/archive_status/{'0' * 24}.ready"
-    ready.parent.mkdir(parents=True)
     ready.touch()
     os.utime(ready, (time.time() - 130,) * 2)
     archiver = Archiver(place)

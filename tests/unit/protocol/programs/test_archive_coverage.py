@@ -1,13 +1,12 @@
 """Restorable times, judged by a model that replays the WAL of random histories, file by file."""
 
-import math
 import random
 
 import pytest
 from msgspec.structs import replace
 
 from muster_protocol.programs.postgres import coverage as c
-from muster_protocol.programs.postgres.archives import DAY_S, Archive
+from muster_protocol.programs.postgres.archives import DAY_S, Archive, Span
 from muster_protocol.programs.postgres.supervision.archiving import Archiving, Role, queue_limit
 
 SIZE = 16 * 2**20
@@ -81,6 +80,8 @@ def test_exactly_the_times_that_are_shown_can_be_restored(seed):
             is_shown = any(each.since <= at <= each.until for each in spans)
             if any(ended <= at <= commits[-1][1] for ended, commits in reaches.items()):
                 assert is_shown
+            if not is_shown and at in {each.ended for each in life.inventory.backups}:
+                continue  # it may need no WAL beyond that backup's
             if not is_shown:
                 with pytest.raises(c.NotRestorable):
                     c.plan(chains, at, life.last_commit)
@@ -88,7 +89,8 @@ def test_exactly_the_times_that_are_shown_can_be_restored(seed):
             plan = c.plan(chains, at, life.last_commit)
             commits = life.replayable(plan.backup)
             assert plan.backup.ended <= at
-            stop = c.stop_position(plan, life.commits.get) if plan.has_target else math.inf
+            end = (plan.last + 1) * SIZE
+            stop = c.stop_position(plan, life.commits.get) if plan.has_target else end
             wanted = [each for each in commits if each[1] <= at]
             assert [each for each in commits if each[0] < stop] == wanted
             if plan.has_target and wanted:  # nothing of the next transaction, such as a DROP
@@ -141,11 +143,35 @@ def test_the_repository_alone_leaves_a_doubt_only_if_two_databases_have_used_it(
 def test_a_former_generation_expires_once_its_successor_covers_the_retention():
     own = c.cover(inventory([1], backup(1, at=10 * DAY_S)))
     former = inventory([1], backup(1, at=DAY_S), stanza="former")
-    in_use = inventory([1], backup(1, at=16 * DAY_S), stanza="in-use")
-    for day, stanzas in ((16, []), (18, ["former"])):
-        assert c.expired(own, [former, in_use], Archive(), wall=day * DAY_S) == stanzas
+
+    def expired(other, day, last_commit=0.0):
+        return c.expired(own, [other], Archive(), lambda _: last_commit, wall=day * DAY_S)
+
+    assert [expired(former, day) for day in (16, 18)] == [[], ["former"]]
+    assert not expired(former, 99, last_commit=11 * DAY_S), "its servers have gone on"
     longer = replace(former, backups=(backup(1, at=DAY_S, archive=Archive(keep_days=90)),))
-    assert not c.expired(own, [longer], Archive(), wall=18 * DAY_S)
+    assert not expired(longer, 18)
+
+
+def test_a_copy_never_restores_what_its_original_has_written_since():
+    original = inventory([1, 2], backup(1, at=100), stanza="original")
+    copy = inventory([1, 2], backup(1, at=700, born=500), stanza="copy")
+    chains = c.chains_of([original, copy])
+
+    def last_commit(chain):
+        return 1000 if chain.inventory is original else 800
+
+    assert [c.span_of(each, last_commit) for each in chains] == [Span(100, 500), Span(700, 800)]
+    for at in (600, 900):
+        with pytest.raises(c.NotRestorable):
+            c.plan(chains, at, last_commit)
+
+
+def test_the_end_of_a_backup_is_restored_without_later_wal():
+    chains = c.chains_of([inventory([1, 2], backup(1, at=100))])
+    assert c.plan(chains, 100, lambda _: 0.0).last == 1
+    with pytest.raises(c.NotRestorable):
+        c.plan(chains, 100, lambda _: 0.0, is_complete=False)
 
 
 def test_only_a_failover_excuses_missing_segments():
@@ -170,7 +196,7 @@ def test_a_failed_backup_is_repeated_later_and_none_begins_while_wal_is_stuck():
 
 
 def test_waiting_wal_never_takes_more_than_a_quarter_of_the_free_space():
-    assert {queue_limit(400 * SIZE - count * SIZE, count) for count in range(99)} == {100 * SIZE}
+    assert {queue_limit(400 * SIZE - count * SIZE, count) for count in range(99)} == {100}
 
 
 def test_damaged_pages_and_a_backup_that_never_ends_are_reported():

@@ -27,13 +27,13 @@ LOSS_SHOWN_S: Final = 3_600.0
 SPANS_MAX: Final = 20
 """They are stored with each report."""
 
-QUEUE_BYTES_MIN: Final = 4 * SEGMENT_BYTES
+QUEUE_MIN: Final = 4
 
 
 def queue_limit(free_bytes: int, waiting: int) -> int:
-    """The WAL that may wait for the repository. Beyond that, the oldest is dropped, because a full
-    disk would stop all commits. `waiting`: the number of segments."""
-    return max((free_bytes + waiting * SEGMENT_BYTES) // 4, QUEUE_BYTES_MIN)
+    """How many segments may wait for the repository. Beyond that, the oldest is dropped, because a
+    full disk would stop all commits. `waiting`: their present number."""
+    return max((free_bytes // SEGMENT_BYTES + waiting) // 4, QUEUE_MIN)
 
 
 class Role(Struct, frozen=True):
