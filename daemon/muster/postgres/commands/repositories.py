@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import secrets
+from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -65,7 +66,10 @@ def named_repository(
         refuse_unused(args, S3_OPTIONS, "for a directory")
         return base
     # The environment may have the keys of anything, so only a named location takes them.
-    environ = context.environ if location is not None else {}
+    return _bucket(args, context.environ if location is not None else {}, base)
+
+
+def _bucket(args: argparse.Namespace, environ: Mapping[str, str], base: Repository) -> Repository:
     key, secret = environ.get(KEY, "").strip(), environ.get(SECRET, "").strip()
     if key and environ.get("AWS_SESSION_TOKEN"):
         raise UsageError("these keys expire, because AWS_SESSION_TOKEN is set: use permanent ones")
