@@ -82,7 +82,8 @@ class SavedStep(msgspec.Struct, frozen=True, omit_defaults=True):
 class Receipt(msgspec.Struct, frozen=True, omit_defaults=True):
     """A turn that has begun. `arguments`: the digest of its action and arguments. `retention_s`: 0
     if nobody has called it. Once it `has_ended`, `outcome` is its encoded `CallOutcome`, and
-    `items` those of its stream. Both are empty if they did not fit."""
+    `items` those of its stream. Both are empty if they did not fit. `sent`: `digest_as_sent` of
+    its first call."""
 
     arguments: str
     retention_s: float
@@ -90,6 +91,7 @@ class Receipt(msgspec.Struct, frozen=True, omit_defaults=True):
     has_ended: bool = False
     outcome: bytes = b""
     items: tuple[bytes, ...] = ()
+    sent: str = ""
 
 
 _STEPS: Final[Decoder[SavedStep]] = Decoder(SavedStep)
@@ -106,6 +108,12 @@ def _plain(value: Any) -> Any:
     if pydantic_models.is_model(type(value)):  # its encoded form has its sets in any order
         return value.model_dump(mode="python")
     return values.as_sent(value)
+
+
+def digest_as_sent(call: AgentCall) -> str:
+    """The digest of a call before its arguments are validated. That may give them other values each
+    time, as a `default_factory` does."""
+    return hashlib.blake2b(encode((call.action, call.params)), digest_size=16).hexdigest()
 
 
 def call_id_of(call: AgentCall) -> str:
@@ -166,10 +174,13 @@ class Journal:
     def steps(self, turn: str) -> dict[str, SavedStep]:
         return steps_in(self._entries.hidden, turn)
 
-    def begin(self, turn: str, arguments: str, *, retention_s: float, wall: float) -> None:
+    def begin(
+        self, turn: str, arguments: str, *, retention_s: float, wall: float, sent: str = ""
+    ) -> None:
         """An attempt begins. Errors: TooLarge if the agent has no space for a new receipt."""
         if RECEIPTS + turn not in self._entries:
-            self._put(RECEIPTS + turn, Receipt(arguments, retention_s, wall + RETENTION_S))
+            receipt = Receipt(arguments, retention_s, wall + RETENTION_S, sent=sent)
+            self._put(RECEIPTS + turn, receipt)
 
     def put_step(self, turn: str, name: str, step: SavedStep) -> None:
         """Errors: TooLarge, which changes nothing."""
@@ -195,6 +206,7 @@ class Journal:
             del self._entries[RECEIPTS + turn]
             return
         ended = Receipt(begun.arguments, begun.retention_s, wall + begun.retention_s, True)
+        ended = replace(ended, sent=begun.sent)
         self._entries[RECEIPTS + turn] = encode(ended)
         if len(outcome) + sum(map(len, items)) <= OUTCOME_BYTES_MAX:
             whole = replace(ended, outcome=outcome, items=items)

@@ -37,7 +37,15 @@ from muster.runtime.directives import ActionFailed, ActionSucceeded, Cause, Fail
 from muster_protocol.agents import payloads, streams
 from muster_protocol.agents.call_failures import BrokenTurn, Unsavable
 from muster_protocol.agents.entries import TooLarge
-from muster_protocol.agents.journal import Journal, SavedStep, call_id_of, turn_of, turn_of_call
+from muster_protocol.agents.journal import (
+    Journal,
+    SavedStep,
+    call_id_of,
+    digest_as_sent,
+    retention_of,
+    turn_of,
+    turn_of_call,
+)
 from muster_protocol.agents.link import AgentCall, CallOutcome, failure
 from muster_protocol.agents.payloads import Payload
 from muster_protocol.agents.planned import DURABLE, Interrupted, PlannedAction
@@ -153,11 +161,19 @@ class DurableTurns:
         """Answer a call, or let it wait for its turn. None: it is new, and `join` follows its
         start."""
         id_ = call_id_of(call)
-        receipt = self._journal.receipt(turn_of_call(id_))
+        receipt = self._journal.receipt(turn := turn_of_call(id_))
         try:
             declared = self._agent.action(call.action)
             declared.validate(params, allow_unknown=False)
-            if receipt is not None and receipt.arguments != arguments_digest(declared, params):
+            arguments = arguments_digest(declared, params)
+            sent = digest_as_sent(call)
+            if receipt is None and id_ not in self._plans:
+                # The event that starts the turn commits this receipt, or undoes it.
+                kept_s = retention_of(id_)
+                self._journal.begin(
+                    turn, arguments, retention_s=kept_s, wall=self._wall(), sent=sent
+                )
+            elif receipt and receipt.arguments != arguments and receipt.sent != sent:
                 reason = "this request id belongs to a call with another action or other arguments"
                 raise Refused("request-reused", reason)
         except (Refused, UsageError) as error:

@@ -5,6 +5,7 @@ import contextlib
 import datetime
 import functools
 import json
+import uuid
 from collections import Counter
 from collections.abc import AsyncIterator
 from typing import Any, ClassVar
@@ -649,6 +650,31 @@ async def test_other_arguments_under_the_same_id_are_refused(world, autojump_clo
         for _ in range(2):  # while it runs, and afterwards
             assert (await refusal(go(cluster, order="8"))).reason == "request-reused"
             assert await go(cluster, order="7", count=1) == [0]
+
+
+class ModelOrder(pydantic.BaseModel):
+    cents: int
+    id: uuid.UUID = pydantic.Field(default_factory=uuid.uuid4)
+
+
+class StructOrder(msgspec.Struct):
+    cents: int
+    id: uuid.UUID = msgspec.field(default_factory=uuid.uuid4)
+
+
+@pytest.mark.parametrize("kind", [ModelOrder, StructOrder])
+async def test_a_generated_default_makes_no_other_request(world, autojump_clock, kind):
+    class Shop(muster.Agent):
+        @muster.action(durable=True)
+        async def go(self, order: kind) -> int:
+            return await muster.step("pay", world.pay, str(order.id))
+
+    async with Cluster(Shop) as cluster:
+        request = cluster.agent("shop").request("r1")
+        cluster.kill_host_at_save(3, is_saved=False)
+        assert [await request.call("go", order={"cents": 1}) for _ in range(2)] == [0, 0]
+        assert (await refusal(request.call("go", order={"cents": 2}))).reason == "request-reused"
+    assert [*world.bank.paid.values()] == [1]
 
 
 async def test_an_id_needs_a_durable_action_and_printable_text(world, autojump_clock):
