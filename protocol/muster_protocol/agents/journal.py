@@ -30,6 +30,7 @@ from muster_protocol.agents.link import CALL_S_MAX, AgentCall
 from muster_protocol.agents.planned import PlannedAction
 from muster_protocol.agents.state import SavedTimer
 from muster_protocol.base.wire.framing import Decoder, encode
+from muster_protocol.programs.agent_names import key_of
 
 RECEIPTS: Final = "\x01turn/"
 STEPS: Final = "\x01step/"
@@ -117,8 +118,11 @@ def digest_as_sent(call: AgentCall) -> str:
 
 
 def call_id_of(call: AgentCall) -> str:
-    """The id of the planned action that this call of a durable turn starts, or has started."""
-    return _CHOSEN + call.request_id if call.request_id else f"{call.session}-{call.request}"
+    """The id of the planned action that this call of a durable turn starts, or has started. It
+    serves as an idempotency key, and several agents may get the same request id."""
+    if not call.request_id:
+        return f"{call.session}-{call.request}"
+    return _CHOSEN + digest((key_of(call.agent), call.request_id))
 
 
 def retention_of(call_id: str) -> float:

@@ -71,7 +71,15 @@ from muster_protocol.agents.link import (
 from muster_protocol.agents.model_bytes import has_bytes
 from muster_protocol.agents.ownership import Alone, NotSaved, Saved
 from muster_protocol.agents.payloads import Payload
-from muster_protocol.agents.planned import CALLED, FORGET, MIGRATE, RESET, RETRY, PlannedAction
+from muster_protocol.agents.planned import (
+    CALLED,
+    DURABLE,
+    FORGET,
+    MIGRATE,
+    RESET,
+    RETRY,
+    PlannedAction,
+)
 from muster_protocol.agents.state import STATE_BYTES_MAX, SavedReply, SavedTimer
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.effects import DeadlineReached, Effect, Notify, earliest
@@ -278,6 +286,8 @@ class DurableMailbox:
         """The id from which those of an action's calls to other agents are derived. All actions of
         a chain have the same `call_id`, and each makes calls of its own."""
         planned = self.plans.get(call_id)
+        if planned is not None and planned.turn == DURABLE:  # its caller may have chosen the id
+            return f"{self.agent.name}/{planned.own_id}"
         return call_id if planned is None else planned.own_id
 
     def end(self) -> None:

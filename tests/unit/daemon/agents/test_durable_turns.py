@@ -677,6 +677,20 @@ async def test_a_generated_default_makes_no_other_request(world, autojump_clock,
     assert [*world.bank.paid.values()] == [1]
 
 
+async def test_turns_of_several_agents_under_one_id_are_different_calls(world, autojump_clock):
+    async def body(agent):
+        await agent.cluster.agent("other").call("note", text="+1")
+        return agent.current.call_id
+
+    async with Cluster(shop(body), bar=shop(body), other=shop(None, is_keyed=False)) as cluster:
+        ids = [
+            await cluster.agent(name, key).request("payroll").call("go")
+            for name, key in (("shop", "anna"), ("shop", "bob"), ("bar", "anna"))
+        ]
+        assert cluster.state("other").lines == ["+1"] * 3
+    assert ids[0] != ids[1]
+
+
 async def test_an_id_needs_a_durable_action_and_printable_text(world, autojump_clock):
     async with Cluster(shop(None)) as cluster:
         with pytest.raises(muster.UsageError, match="needs durable=True, which note lacks"):
