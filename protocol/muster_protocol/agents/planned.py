@@ -358,7 +358,8 @@ def rolled_back(agent: str, then: SavedState, now: SavedState) -> SavedState:
     """The earlier state `then`, to go on from it instead of `now`. What was planned then and is not
     any more has run since. So it may not begin again, unless it may be repeated.
 
-    Durable turns stay as they are now, like their journals: their steps may have had effects."""
+    Durable turns stay as they are now, like their journals: their steps may have had effects.
+    One that has ended has no saved steps any more, so a retry would run all of them again."""
     planned_now = planned_in(agent, now)
     still_planned = {planned.id for planned in planned_now}
     durable = {planned.id: planned.saved() for planned in planned_now if planned.turn == DURABLE}
@@ -370,7 +371,7 @@ def rolled_back(agent: str, then: SavedState, now: SavedState) -> SavedState:
             timers.append(timer)
         elif planned.id in still_planned:
             timers.append(durable.pop(planned.id, timer))
-        else:
+        elif planned.turn != DURABLE:
             ran = planned.parked(reason) if planned.turn else planned.unknown(reason)
             timers.append(ran.saved())
     return replace(then, timers=(*timers, *durable.values()))

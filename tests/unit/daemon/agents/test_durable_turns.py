@@ -918,7 +918,7 @@ async def test_an_export_carries_receipts_and_parked_turns_even_into_another_cla
     assert (world.bank.asked, world.bank.paid) == ({"pay": 2, "mail": 3}, {"pay": 2, "mail": 2})
 
 
-async def test_a_rollback_keeps_a_turn_that_has_begun_since_and_parks_one_that_has_ended(
+async def test_a_rollback_keeps_a_turn_that_has_begun_since_and_revives_none_that_has_ended(
     world, autojump_clock
 ):
     async with Cluster(shop(steps(world, "pay", wait_s=10))) as cluster:
@@ -928,8 +928,8 @@ async def test_a_rollback_keeps_a_turn_that_has_begun_since_and_parks_one_that_h
                 await go(cluster, id_)
             saved.append(stored(cluster)[0])
             await cluster.advance(20)
-    ended, begun = planned_in("shop/anna", rolled_back("shop/anna", *saved))
-    assert (ended.is_parked, begun) == (True, planned_in("shop/anna", saved[1])[0])
+    [begun] = planned_in("shop/anna", saved[1])
+    assert planned_in("shop/anna", rolled_back("shop/anna", *saved)) == [begun]
 
 
 async def test_a_cluster_with_older_hosts_refuses_durable_turns(world, autojump_clock):
