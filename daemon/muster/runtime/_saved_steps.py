@@ -208,7 +208,7 @@ class Attempt:
             await asyncio.get_running_loop().create_future()
         assert saved is not None
         if saved.refusal is not None:
-            raise Refused(*saved.refusal)
+            raise _refusal(saved.refusal_class, *saved.refusal)
         try:  # the first run gets the decoded value, too
             return values.convert(msgspec.msgpack.decode(saved.result), kind)
         except msgspec.ValidationError as error:
@@ -327,12 +327,30 @@ async def _ended(name: str, begun: SavedStep, work: Callable[[], Any], kind: Any
         if not is_own_refusal(refused):
             raise
         message = str(refused)[:MESSAGE_CHARS_MAX].encode(errors="backslashreplace").decode()
-        return replace(begun, refusal=(str(refused.reason), message))
+        is_plain = type(refused) is Refused or isinstance(refused, RequestError)
+        subclass = "" if is_plain else _name_of(type(refused))
+        return replace(begun, refusal=(str(refused.reason), message), refusal_class=subclass)
     try:
         data = values.encoded(offsets.as_text(result, kind), f"the result of step {name}")
     except CannotEncode as error:
         raise BrokenTurn("gave-up", str(error)) from None
     return replace(begun, result=data)
+
+
+def _name_of(kind: type) -> str:
+    return f"{kind.__module__}.{kind.__qualname__}"
+
+
+def _refusal(subclass: str, reason: str, message: str) -> Refused:
+    """A saved refusal. It has its class, if the present code still has that, because the turn may
+    catch only this one."""
+    kinds = [Refused]
+    for each in kinds:
+        kinds += each.__subclasses__()
+    kind = next((each for each in reversed(kinds) if _name_of(each) == subclass), Refused)
+    refused = kind.__new__(kind)  # its own `__init__` may take anything
+    Refused.__init__(refused, reason, message)
+    return refused
 
 
 def _result_type(function: Callable[..., Any]) -> Any:

@@ -60,13 +60,14 @@ _CHOSEN: Final = "request-"
 class SavedStep(msgspec.Struct, frozen=True, omit_defaults=True):
     """A step that has begun. `number`: its place among those of its turn. `key`: its idempotency
     key. `arguments`: their digest. It has ended if it has an encoded `result`, or the reason and
-    the message of a `refusal`."""
+    the message of a `refusal`. `refusal_class`: the name of that, if it is a subclass."""
 
     number: int
     key: str
     arguments: str
     result: bytes = b""
     refusal: tuple[str, str] | None = None
+    refusal_class: str = ""
 
     @property
     def has_ended(self) -> bool:

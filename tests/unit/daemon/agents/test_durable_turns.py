@@ -261,6 +261,25 @@ async def test_the_refusal_of_a_step_is_saved_and_may_be_caught(world, autojump_
     assert world.bank.asked == {"card": 1, "voucher": 2}
 
 
+async def test_a_refusal_keeps_its_class_on_the_first_run_and_on_a_rerun(world, autojump_clock):
+    class Declined(muster.Refused):
+        def __init__(self, card):
+            super().__init__("declined", f"{card} is declined")
+
+    async def charge() -> None:
+        raise Declined("visa")
+
+    async def body(_agent):
+        try:
+            await muster.step("card", charge)
+        except Declined as declined:
+            return declined.reason, str(declined), await world.step("voucher")
+
+    world.failures["voucher"] = 1
+    async with Cluster(shop(body)) as cluster:
+        assert await go(cluster) == ["declined", "visa is declined", 0]
+
+
 async def test_a_timeout_of_a_call_to_another_agent_is_no_saved_result(world, autojump_clock):
     async def body(agent):
         other = agent.cluster.agent("other", timeout_s=5)
