@@ -113,10 +113,18 @@ class _MeasuredLine(Line):
         super().__init__(sender)
         self._clock = clock
         self._recent = recent
+        self.is_outdated = False
+        """The process has outlived an upgrade, and knows neither request ids nor journals."""
 
     def begin(
         self, call: link.AgentCall, done: Callable[[link.Ending], object], *, deadline: float = inf
     ) -> int:
+        if call.request_id and self.is_outdated and not call.id_is_optional:
+            program, _ = instance_of(call.agent)
+            reason = f"{program} runs in a process of an earlier release, which has no request ids"
+            refused = Refused("unsupported", f"{reason}: muster restart {program}")
+            done(link.CallReply(0, encode(link.failure(refused))))
+            return 0
         begun_at = self._clock.now() - (call.waited_s or 0.0)
 
         def ended(ending: link.Ending) -> None:
@@ -486,6 +494,7 @@ class AgentProcessLink:
 
     def _begin(self, message: link.Begin) -> None:
         self._line.supports_cancel = message.supports_cancel
+        self._line.is_outdated = not message.saves_turns
         if message.supports_cancel:
             self._blob_token = self._blob_token or self._node.entropy.token_bytes(32).hex()
             self._node.process_tokens[self._blob_token] = lambda: self.rights

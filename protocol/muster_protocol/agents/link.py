@@ -226,7 +226,8 @@ class Begin(msgspec.Struct, frozen=True, array_like=True, tag=13):
     too, sends the same message back, with the socket and the token for its blob server.
     `saves_in_bulk`: the cluster knows `BulkTransaction`. `stores_large_jobs`: it knows `job_parts`.
     `saves_turns`: it has `features.DURABLE_TURNS`. If it learns any of them later, the daemon sends
-    the message again."""
+    the message again. From the process, `saves_turns` says that it knows request ids and journals.
+    """
 
     supports_cancel: bool = False
     blob_socket: str = ""

@@ -202,7 +202,7 @@ class RunningAgents:
                 self._saves = SaveWindow(sender.add)
                 self._answered_calls = set()
                 self._has_daemon.set()
-                sender.add(link.Begin(supports_cancel=True))
+                sender.add(link.Begin(supports_cancel=True, saves_turns=True))
                 for run in self.runs.values():
                     run.connected()
                 while received := await frames.receive_all():

@@ -20,8 +20,10 @@ from muster.runtime._frame_batcher import FrameBatcher
 from muster.runtime.bus import Bus
 from muster_protocol.agents.link import (
     FRAMES,
+    OUTCOMES,
     AgentCall,
     AgentOpened,
+    Begin,
     CallOutcome,
     CallReply,
     EntriesOpened,
@@ -354,3 +356,20 @@ async def test_many_large_agents_are_read_no_faster_than_their_process_takes_the
     opened = [at for at, each in enumerate(sent) if isinstance(each, AgentOpened)]
     assert len(opened) == 100
     assert opened[0] < 150, "the first ones can run and sleep again before the last are loaded"
+
+
+@pytest.mark.parametrize("is_current", [False, True])
+async def test_a_process_of_an_earlier_release_gets_no_request_id(is_current: bool) -> None:
+    sent, replies = list[Any](), list[Any]()
+    async with trio.open_nursery() as nursery:
+        sender = SimpleNamespace(add=sent.append)
+        process = link_of(as_node(Cluster()), None, None, sender, nursery)
+        process.receive((Begin(saves_turns=is_current),))
+        for is_optional in (False, True):
+            call = AgentCall(
+                0, ANNA, "pay", b"", "s", 1, request_id="a", id_is_optional=is_optional
+            )
+            process._line.begin(call, replies.append)
+    assert [call.id_is_optional for call in sent] == ([False, True] if is_current else [True])
+    refusals = [OUTCOMES.decode(reply.outcome).refusal for reply in replies]
+    assert refusals == ([] if is_current else ["unsupported"])
