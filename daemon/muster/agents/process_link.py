@@ -24,6 +24,7 @@ from muster.runtime.bus import Attachment
 from muster.runtime.lines import Line
 from muster_protocol.agents import chunks, link, streams
 from muster_protocol.agents.expiry import IDLE
+from muster_protocol.agents.journal import RECEIPTS
 from muster_protocol.agents.long_polls import is_long_poll
 from muster_protocol.agents.process_rights import ProcessRights
 from muster_protocol.agents.recent_calls import RecentCalls
@@ -308,7 +309,7 @@ class AgentProcessLink:
         if entries.more:
             return False
         if message.with_entries and entries.entries:
-            self._sender.add(as_entries(message, entries, is_first=True))
+            self._send_page(message, entries, is_first=True)
         self._send_opened(message, getattr(result, "entry", None))
         return True
 
@@ -422,8 +423,15 @@ class AgentProcessLink:
         """Returns the revision of the store, and the last key if more follow."""
         page = await self._submit_with_retry(List(entries_of(message.agent), after))
         assert isinstance(page, Done), "a listing always succeeds"
-        self._sender.add(as_entries(message, page, is_first=not after))
+        self._send_page(message, page, is_first=not after)
         return page.revision, page.entries[-1].key if page.more else ""
+
+    def _send_page(self, message: link.OpenAgent, page: Done, *, is_first: bool) -> None:
+        opened = as_entries(message, page, is_first=is_first)
+        if self._line.is_outdated:  # it would show the receipts of steps' calls to its agents
+            for key in [key for key in opened.entries if key.startswith(RECEIPTS)]:
+                del opened.entries[key]
+        self._sender.add(opened)
 
     async def _send_due_times(self, shard: link.OpenShard) -> None:
         """Send when the sleeping agents of a shard must wake."""

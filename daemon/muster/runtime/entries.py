@@ -58,6 +58,8 @@ class AgentEntries(MutableMapping[str, Any]):
         self.why_not = why_not
         self.stores_traces = False
         """Whether jobs and planned actions are stored with their trace."""
+        self.takes_receipts = True
+        """False if the agent reads `encoded` itself, where it would find hidden entries."""
         self._decoder = msgspec.msgpack.Decoder(kind)
         self.migrate: Callable[[Any], Any] | None = None
         """The agent's `migrate_entry`, if it overrides that."""

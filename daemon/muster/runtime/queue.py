@@ -184,6 +184,7 @@ class Queue(Agent):
             time_limit_s=self.time_limit_s or math.inf,
             kinds_max=self._kinds_max(),
         )
+        self.own_entries.takes_receipts = False
         self._entries = self.own_entries.encoded
         self._jobs = JobQueue(self._entries, rules)
         self._jobs.refresh_index(at)

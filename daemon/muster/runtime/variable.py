@@ -159,6 +159,7 @@ class Variable(Agent):
         super().__init__(name=name, state=state)
         entries = VariableEntries(self.entry_schema)
         entries.migrate = self.own_entries.migrate
+        entries.takes_receipts = False
         self.own_entries = entries
 
     def _add_unless_own(

@@ -167,6 +167,11 @@ class Gate:
             return reply
         return "the caller has made a newer call since" if call.request < reply.request else None
 
+    def is_changed_by(self, state: bytes, timers: tuple[SavedTimer, ...]) -> bool:
+        """Whether the event that `handled` gets next has changed the agent."""
+        has_new_entries = self._entries.commits != self._entry_commits
+        return has_new_entries or (state, timers) != (self._newest.state, self._newest.timers)
+
     def handled(
         self,
         state: bytes,

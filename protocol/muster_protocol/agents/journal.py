@@ -8,6 +8,8 @@ exported and restored like all others, and need no command of their own in the s
     a step ends   ─▶ its result; only then does the turn get it
     the turn ends ─▶ its outcome, with the agent's state. The steps go, unless the turn is parked
 
+A call that a step makes to any other action gets a receipt, too, in the agent that it changes.
+
 **Expiry.** A receipt stays for as long as its turn is planned, and then for its retention. The time
 of the next deletion is saved as a timer, so that a sleeping agent wakes for it. It follows from the
 receipts, and is never loaded.
@@ -54,7 +56,15 @@ OUTCOME_BYTES_MAX: Final = 64 * 1024
 NAME_BYTES_MAX: Final = 200
 """The name of a step, which is part of a key in the store."""
 
+STEP_CALLS_MAX: Final = 10_000
+STEP_CALL_BYTES_MAX: Final = 16 * 1024
+"""The receipts of one agent for the calls of steps, and the reply in each. That fits any save."""
+
+TRIM_INTERVAL: Final = EXPIRY_BATCH // 2
+"""After so many new ones, the oldest of too many are deleted. Finding those reads all."""
+
 _CHOSEN: Final = "request-"
+_STEP_CALLS: Final = RECEIPTS + "call-"
 
 
 class SavedStep(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -171,6 +181,7 @@ class Journal:
         self._first_expiry = math.inf
         self._known_at = -1
         """`_first_expiry` holds while `Entries.rollbacks` has this value."""
+        self._calls_until_trim = 0
 
     def receipt(self, turn: str) -> Receipt | None:
         data = self._entries.hidden.get(RECEIPTS + turn)
@@ -233,6 +244,33 @@ class Journal:
 
     def _delete_steps(self, turn: str) -> None:
         self._entries.delete_range(f"{STEPS}{turn}/", f"{STEPS}{turn}0")  # "0" follows "/"
+
+    # --- calls of other agents' steps ---------------------------------------------------------
+
+    def receipt_of_call(self, request_id: str) -> Receipt | None:
+        data = self._entries.hidden.get(_STEP_CALLS + request_id)
+        return None if data is None else _RECEIPTS.decode(data)
+
+    def end_call(self, request_id: str, outcome: bytes, *, wall: float) -> None:
+        """Record that a call is done. `outcome`: b"" if it is too large."""
+        kept = outcome if len(outcome) <= STEP_CALL_BYTES_MAX else b""
+        receipt = Receipt("", RETENTION_S, wall + RETENTION_S, True, kept)
+        self._entries[_STEP_CALLS + request_id] = encode(receipt)
+        self._first_expiry = min(self._first_expiry, receipt.expires_wall)
+        self._calls_until_trim -= 1
+        is_due = self._calls_until_trim <= 0 and len(self._entries.hidden) > STEP_CALLS_MAX
+        if is_due and not self._entries.is_save_full:
+            self._calls_until_trim = TRIM_INTERVAL
+            self._trim_calls()
+
+    def _trim_calls(self) -> None:
+        by_age = sorted(
+            (_RECEIPTS.decode(value).expires_wall, key)
+            for key, value in self._entries.hidden.items()
+            if key.startswith(_STEP_CALLS)
+        )
+        for _, key in by_age[:-STEP_CALLS_MAX][:EXPIRY_BATCH]:
+            del self._entries[key]
 
     # --- expiry -------------------------------------------------------------------------------
 

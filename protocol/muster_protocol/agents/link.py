@@ -117,7 +117,7 @@ class AgentCall(msgspec.Struct, frozen=True, array_like=True, tag=1):
     which gives it its place among the waiting calls; None from an earlier release.
     `trace_context`: of the caller's span (`agents.trace_context`). `request_id`: the digest of the
     id that the caller has chosen for a durable turn. Any other action refuses it, or ignores it if
-    `id_is_optional`."""
+    `id_is_optional`. `is_of_step`: a saved step makes the call, so any action keeps a receipt."""
 
     number: UInt
     agent: CalledName
@@ -141,6 +141,7 @@ class AgentCall(msgspec.Struct, frozen=True, array_like=True, tag=1):
     trace_context: str = ""
     request_id: Annotated[str, msgspec.Meta(max_length=32)] = ""
     id_is_optional: bool = False
+    is_of_step: bool = False
 
 
 def trace_of(call: AgentCall) -> str:

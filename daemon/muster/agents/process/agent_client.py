@@ -58,6 +58,7 @@ from muster_protocol.agents.link import (
 from muster_protocol.agents.method_calls import AsyncCalls, Called
 from muster_protocol.agents.process_control import StartAgent
 from muster_protocol.agents.state import Apart, SavedState
+from muster_protocol.agents.streams import ITEMS_LOST
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.control.methods import METHODS
 from muster_protocol.errors import OutcomeUnknown, Refused, UsageError
@@ -215,7 +216,7 @@ class AgentClient(OtherAgents):
         async def send(step: Step) -> CallOutcome:
             call = step.as_call((*self._above, digest))
             if origin != self._id:  # a parked turn may repeat its step hours later
-                call = replace(call, request_id=session, id_is_optional=True)
+                call = replace(call, request_id=session, id_is_optional=True, is_of_step=True)
             attempt = functools.partial(self._send, call, Age())
             return await self._bursts.call(step.agent, step.action, timeout_s, attempt)
 
@@ -245,6 +246,8 @@ def _answer(outcome: Outcome) -> Any:
         raise traces.attach(UsageError(outcome.why), outcome.trace_id, outcome.tracebacks)
     if outcome.refusal == "unknown-outcome":
         raise traces.attach(OutcomeUnknown(outcome.why), outcome.trace_id, outcome.tracebacks)
+    if outcome.refusal == ITEMS_LOST:  # it is done, so a step must not save this as a refusal
+        raise OutcomeUnknown(f"the call {outcome.why}")
     if outcome.refusal:
         raise traces.attach(
             error_of_call(outcome.refusal, outcome.why), outcome.trace_id, outcome.tracebacks

@@ -18,6 +18,7 @@ Each part owns its state and keeps one invariant. It gets the parts that it uses
 * `EventRunner`: a planned action stays until its outcome is known, and runs again only if that is
   safe.
 * `DurableTurns`: a durable turn has one outcome, which each repetition of its call gets.
+* `StepCalls`: a call that a saved step repeats changes the agent once.
 * `Transactions`: an event changes state, entries and plans together, or not at all.
 * `EncodedState`: it is the state after the last event that has succeeded.
 * `Plans`, with `Schedules` and a `TimerHeap`: all timers can be rebuilt from what is saved.
@@ -50,6 +51,7 @@ from muster.agents.process.open_calls import CALLS_MAX, OVERLOADED, Called, Open
 from muster.agents.process.plans import Plans
 from muster.agents.process.schedules import Schedules
 from muster.agents.process.slot_queue import QueueCheck, SlotQueue
+from muster.agents.process.step_calls import StepCalls
 from muster.agents.process.transactions import Transactions
 from muster.agents.process.turn_lock import TurnLock
 from muster.runtime.agent import Agent
@@ -168,6 +170,7 @@ class DurableMailbox:
             calls=calls,
             wall=wall,
         )
+        self._step_calls = StepCalls(agent, journal=self._journal, calls=calls, wall=wall)
         self.runner = EventRunner(
             agent,
             transactions=transactions,
@@ -442,6 +445,8 @@ class DurableMailbox:
             if self.queue.holds(call):
                 self._large.keep_while(call, self.queue.holds)
             return ()
+        if call.is_of_step and (kept := self._step_calls.repeated_reply(call, admitted.recorded)):
+            return self._gated((SendAnswer(admitted.request, kept),))
         if admitted.recorded is None:
             return self._run_call(call, admitted.request, now)
         # A repeated answer also waits in the gate: what it reveals may not be saved yet.
@@ -529,6 +534,7 @@ class DurableMailbox:
         notices = []
         outputs = []
         answered: set[int] = set()
+        for_steps = []
         for effect in effects:
             bare = _bare(effect)
             if isinstance(bare, Notify):
@@ -538,14 +544,22 @@ class DurableMailbox:
             elif bare.request in self.calls and bare.request not in answered:
                 answered.add(bare.request)
                 outputs.append(self._answer_output(bare))
+                if self.calls.step_id_of(bare.request) and isinstance(bare, Reply):
+                    for_steps.append((bare, outputs[-1]))
+        self._has_unsaved_plans = False
+        state, timers = self._to_save()
+        if for_steps:
+            self._step_calls.record(for_steps, has_changed=self.gate.is_changed_by(state, timers))
+            state, timers = self._to_save()
+        return (*notices, *self.gate.handled(state, timers, outputs, wall=self._wall()))
+
+    def _to_save(self) -> tuple[bytes, tuple[SavedTimer, ...]]:
         timers = self.plans.saved()
         if self._entries.hidden:
             timers += self._journal.timers()
-        self._has_unsaved_plans = False
         # A new agent with a key is not in the store, and one that has ended leaves it.
         is_blank = self.agent.keyed and self._state.value == self._blank and not self._entries
-        state = b"" if is_blank else self._state.value
-        return (*notices, *self.gate.handled(state, timers, outputs, wall=self._wall()))
+        return b"" if is_blank else self._state.value, timers
 
     def _answer_output(self, reply: _Answer) -> Output:
         """A reply, with the call under which the gate records it."""

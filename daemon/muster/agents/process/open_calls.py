@@ -66,6 +66,8 @@ class _OpenCall(msgspec.Struct):
     is_done: bool = False
     """An action with side effects has ended. A save that fails after that cannot undo them."""
     takes_blobs: bool = False
+    step_id: str = ""
+    """Its request id, if a saved step has made it."""
 
 
 class OpenCalls:
@@ -108,6 +110,7 @@ class OpenCalls:
             call.above,
             call.takes_chunks,
             takes_blobs=call.takes_blobs,
+            step_id=call.request_id if call.is_of_step else "",
         )
         self._requests[id_.session, id_.request] = self.opened
         return self.opened
@@ -115,6 +118,10 @@ class OpenCalls:
     def id_of(self, request: int) -> CallId:
         """The call of an open request."""
         return self._calls[request].id
+
+    def step_id_of(self, request: int) -> str:
+        """The request id of an open request that a saved step has made; "" for any other."""
+        return self._calls[request].step_id
 
     def target_of(self, request: int) -> tuple[str, str]:
         """The agent's full name and the action of an open request."""

@@ -18,6 +18,7 @@ from muster.agents.store_client import StoreClient
 from muster.base.world import TrioClock
 from muster.runtime._frame_batcher import FrameBatcher
 from muster.runtime.bus import Bus
+from muster_protocol.agents.journal import RECEIPTS
 from muster_protocol.agents.link import (
     FRAMES,
     OUTCOMES,
@@ -373,3 +374,15 @@ async def test_a_process_of_an_earlier_release_gets_no_request_id(is_current: bo
     assert [call.id_is_optional for call in sent] == ([False, True] if is_current else [True])
     refusals = [OUTCOMES.decode(reply.outcome).refusal for reply in replies]
     assert refusals == ([] if is_current else ["unsupported"])
+
+
+@pytest.mark.parametrize("is_current", [False, True])
+async def test_a_process_of_an_earlier_release_gets_no_receipts(is_current: bool) -> None:
+    cluster, sent, keys = Cluster(), list[Any](), [RECEIPTS + "call-1", "a"]
+    for number, key in enumerate(keys):
+        cluster.all.apply(Command("0" * 32, number + 1, 0, 0.0, Put(entries_of(ANNA) + key, b"1")))
+    async with trio.open_nursery() as nursery:
+        sender = SimpleNamespace(add=sent.append, is_full=False)
+        process = link_of(as_node(cluster), None, cluster.submit, sender, nursery)
+        process.receive((Begin(saves_turns=is_current), OpenAgent(ANNA, 7, with_entries=True)))
+    assert [*sent[0].entries] == (keys if is_current else ["a"])

@@ -1,0 +1,149 @@
+"""A saved step that runs again repeats its calls to other agents. They must count once."""
+
+import msgspec
+import pytest
+import trio
+
+import muster
+from muster.testing import Cluster
+from muster_protocol.agents import journal
+from muster_protocol.agents.planned import RETRY, planned_in
+from muster_protocol.agents.state import REPLIES_MAX, SAVED_STATES
+from muster_protocol.programs.records import STATES, entries_of
+from muster_protocol.store.listing import items
+
+
+class Balance(msgspec.Struct):
+    cents: int = 0
+
+
+class Ledger(muster.Agent):
+    state: Balance
+
+    @muster.action
+    def credit(self, size: int = 0) -> str:
+        self.state.cents += 1
+        return f"{self.state.cents}{' ' * size}"
+
+    @muster.action(exclusive=True)
+    async def credit_in_turn(self) -> str:
+        return self.credit()
+
+    @muster.action(durable=True)
+    async def credit_durably(self, size: int) -> str:
+        return self.credit(size)
+
+    @muster.action
+    def fill(self, count: int) -> None:
+        self.entries.update({f"line {number}": number for number in range(count)})
+
+    @muster.action
+    def close(self) -> str:
+        self.forget()
+        return str(len(self.entries))
+
+    @muster.action
+    def report(self, size: int) -> str:
+        return " " * size
+
+
+def desk(action, *, times=1, **params):
+    """Its step fails once, after its calls."""
+    failures = [ConnectionError("the line is down")]
+
+    class Desk(muster.Agent):
+        async def book(self) -> str:
+            for _ in range(times):
+                answer = await self.cluster.agent("ledger").call(action, **params)
+            if failures:
+                raise failures.pop()
+            return answer
+
+        @muster.action(durable=True, retries=0)
+        async def go(self) -> str:
+            return await muster.step("book", self.book)
+
+    return Desk
+
+
+async def go(cluster):
+    return await cluster.agent("desk").request("r1").call("go")
+
+
+async def park(cluster):
+    with pytest.raises(muster.Refused, match="the line is down"):
+        await go(cluster)
+
+
+async def go_on(cluster):
+    saved = cluster._store.applied.entry(STATES + "desk").value
+    [parked] = planned_in("desk", SAVED_STATES.decode(saved))
+    await cluster.agent("desk").call(RETRY, ids=[parked.id])
+    return await go(cluster)
+
+
+def receipts(cluster):
+    return [*items(cluster._store.applied.read, entries_of("ledger"))]
+
+
+@pytest.mark.parametrize("action", ["credit", "credit_in_turn"])
+@pytest.mark.parametrize(("wait_s", "others"), [(0, REPLIES_MAX + 2), (40_000, 2)])
+async def test_a_repeated_step_gets_the_first_answer(autojump_clock, action, wait_s, others):
+    async with Cluster(desk(action), Ledger) as cluster:
+        await park(cluster)
+        await cluster.advance(wait_s)
+        async with trio.open_nursery() as nursery:
+            for _ in range(others - 1):
+                nursery.start_soon(cluster.agent("ledger").call, "credit")
+        await cluster.agent("ledger").call("credit")
+        await cluster.kill_host()
+        assert await go_on(cluster) == "1"
+        assert cluster.state("ledger").cents == 1 + others
+        await cluster.advance(2 * journal.RETENTION_S)
+        assert receipts(cluster) == []
+
+
+@pytest.mark.parametrize("action", ["credit", "credit_durably"])
+async def test_a_lost_answer_is_neither_a_refusal_nor_a_second_change(autojump_clock, action):
+    async with Cluster(desk(action, size=100_000), Ledger) as cluster:
+        await park(cluster)
+        await cluster.advance(100)
+        await cluster.agent("ledger").call("credit")
+        with pytest.raises(muster.Refused, match=r"too large to keep .perhaps done: book"):
+            await go_on(cluster)
+        assert cluster.state("ledger").cents == 2
+
+
+async def test_a_call_that_changes_nothing_leaves_no_receipt(autojump_clock):
+    async with Cluster(desk("report", size=20_000), Ledger) as cluster:
+        await park(cluster)
+        assert receipts(cluster) == []
+        assert len(await go_on(cluster)) == 20_000
+
+
+async def test_a_busy_agent_drops_its_oldest_receipts(autojump_clock, monkeypatch):
+    monkeypatch.setattr(journal, "STEP_CALLS_MAX", 10)
+    monkeypatch.setattr(journal, "TRIM_INTERVAL", 3)
+    async with Cluster(desk("credit", times=40), Ledger) as cluster:
+        await park(cluster)
+        assert 10 <= len(receipts(cluster)) <= 14
+
+
+async def test_a_queue_has_no_receipts_among_its_jobs(autojump_clock):
+    async with Cluster(desk("put", data="anna", id="a"), ledger=muster.Queue) as cluster:
+        await park(cluster)
+        await cluster.kill_host()
+        assert await go_on(cluster) == "a"
+        assert not any(journal.RECEIPTS in each.key for each in receipts(cluster))
+
+
+@pytest.mark.parametrize("count", [3, 900])
+async def test_a_repeated_step_does_not_make_an_agent_forget_again(autojump_clock, count):
+    async with Cluster(desk("close"), Ledger) as cluster:
+        await cluster.agent("ledger").call("fill", count=count)
+        await park(cluster)
+        await cluster.advance(100)
+        await cluster.agent("ledger").call("credit")
+        await cluster.kill_host()
+        assert await go_on(cluster) == str(count)
+        assert (cluster.state("ledger").cents, len(receipts(cluster))) == (1, 1)
