@@ -23,6 +23,7 @@ Each part owns its state and keeps one invariant. It gets the parts that it uses
 * `EncodedState`: it is the state after the last event that has succeeded.
 * `Plans`, with `Schedules` and a `TimerHeap`: all timers can be rebuilt from what is saved.
 * `InFlightActions`: an `async` action counts from the event that asks for it until its end.
+* `Outbox`: each open call gets one reply, which the gate records if it must not run again.
 * `Gate`: a reply is saved with the change that its call has made, and an effect leaves only after
   that save. `Linger` decides when the next save begins.
 
@@ -44,10 +45,10 @@ from muster.agents.process.admission import Admission, call_id
 from muster.agents.process.durable_turns import DurableTurns, SaveStep, StopsSoon
 from muster.agents.process.encoded_state import EncodedState
 from muster.agents.process.event_runner import SLOT_RETRY_INTERVAL_S, ActionEnded, EventRunner
-from muster.agents.process.event_traces import with_tracebacks
 from muster.agents.process.in_flight import InFlightActions
 from muster.agents.process.large_values import LargeValues
 from muster.agents.process.open_calls import CALLS_MAX, OVERLOADED, Called, OpenCalls, SendAnswer
+from muster.agents.process.outbox import Answer, Outbox, bare_effect, failure_reply, repeated_reply
 from muster.agents.process.plans import Plans
 from muster.agents.process.schedules import Schedules
 from muster.agents.process.slot_queue import QueueCheck, SlotQueue
@@ -55,11 +56,11 @@ from muster.agents.process.step_calls import StepCalls
 from muster.agents.process.transactions import Transactions
 from muster.agents.process.turn_lock import TurnLock
 from muster.runtime.agent import Agent
-from muster.runtime.directives import Asked, Caused, Fail, Forget, Invoke, Reply, RunAction, Started
+from muster.runtime.directives import Asked, Fail, Forget, Invoke, Reply, RunAction, Started
 from muster.runtime.mailbox import TIMERS_MAX, TimerHeap
 from muster.runtime.tracing import as_cause
 from muster_protocol.agents.entries import ENTRIES_BYTES_MAX, ENTRIES_MAX, FIRST_KEY, SaveBegins
-from muster_protocol.agents.gate import Gate, Output
+from muster_protocol.agents.gate import Gate
 from muster_protocol.agents.journal import Journal, call_id_of, turn_of
 from muster_protocol.agents.linger import Linger, LingerEnds
 from muster_protocol.agents.link import (
@@ -67,14 +68,11 @@ from muster_protocol.agents.link import (
     CallOutcome,
     CallReply,
     NotHere,
-    failure,
     trace_of,
 )
 from muster_protocol.agents.model_bytes import has_bytes
 from muster_protocol.agents.ownership import Alone, NotSaved, Saved
-from muster_protocol.agents.payloads import Payload
 from muster_protocol.agents.planned import (
-    CALLED,
     DURABLE,
     FORGET,
     MIGRATE,
@@ -82,10 +80,10 @@ from muster_protocol.agents.planned import (
     RETRY,
     PlannedAction,
 )
-from muster_protocol.agents.state import STATE_BYTES_MAX, SavedReply, SavedTimer
+from muster_protocol.agents.state import STATE_BYTES_MAX, SavedTimer
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.effects import DeadlineReached, Effect, Notify, earliest
-from muster_protocol.errors import OutcomeUnknown, Refused, RemoteError, UsageError
+from muster_protocol.errors import Refused, RemoteError, UsageError
 from muster_protocol.health.signs import nearly_full
 from muster_protocol.types import Severity
 
@@ -102,11 +100,6 @@ EARLY_S: Final = 1.0
 """A timer may fire a little early by the wall clock."""
 
 ALONE_NOTICE: Final = {"text": "no quorum: its answers leave before they are saved"}
-
-REASON_LENGTH_MAX: Final = 10_000
-"""Characters of an error in a reply. An error may quote all of a large value."""
-
-_Answer = Reply | Fail
 
 _EVEN_IF_FULL: Final = Saved, NotSaved, DeadlineReached
 """The events that are handled while the next save is full."""
@@ -171,6 +164,18 @@ class DurableMailbox:
             wall=wall,
         )
         self._step_calls = StepCalls(agent, journal=self._journal, calls=calls, wall=wall)
+        self._outbox = Outbox(
+            agent,
+            gate,
+            state=self._state,
+            blank=self._blank,
+            plans=self.plans,
+            journal=self._journal,
+            calls=calls,
+            step_calls=self._step_calls,
+            large=self._large,
+            wall=wall,
+        )
         self.runner = EventRunner(
             agent,
             transactions=transactions,
@@ -411,7 +416,7 @@ class DurableMailbox:
     def _run(self, event: Any, now: float) -> tuple[Effect, ...]:
         """Let the agent handle an event, and pass the results to the gate."""
         effects = self.runner.handle(event, now)
-        others = [effect for effect in effects if not isinstance(_bare(effect), Forget)]
+        others = [effect for effect in effects if not isinstance(bare_effect(effect), Forget)]
         if len(others) < len(effects):
             others += self._reset(now, keeps_receipts=True)
         return self._gated(others)
@@ -450,7 +455,7 @@ class DurableMailbox:
         if admitted.recorded is None:
             return self._run_call(call, admitted.request, now)
         # A repeated answer also waits in the gate: what it reveals may not be saved yet.
-        return self._gated((SendAnswer(admitted.request, _repeated_reply(admitted.recorded)),))
+        return self._gated((SendAnswer(admitted.request, repeated_reply(admitted.recorded)),))
 
     def _is_held_back(self, call: AgentCall) -> bool:
         is_async = self.in_flight.group_of(call.action) is not None
@@ -469,7 +474,7 @@ class DurableMailbox:
             elif call.is_json and call.action not in (RETRY, FORGET, RESET):
                 params = self._from_json(call.action, params)
         except (UsageError, RemoteError) as error:
-            return self._gated((SendAnswer(request, _failure(error)),))
+            return self._gated((SendAnswer(request, failure_reply(error)),))
         if call.action in (RETRY, FORGET):
             turns = self.turns.planned()
             answer = self._run_decision(call.action, params, request, now)
@@ -499,7 +504,7 @@ class DurableMailbox:
 
     def _run_decision(
         self, action: str, params: dict[str, Any], request: int, now: float
-    ) -> _Answer:
+    ) -> Answer:
         """An operator has decided about planned actions."""
         try:
             ids = msgspec.convert(params.get("ids"), list[str])
@@ -529,67 +534,8 @@ class DurableMailbox:
     # --- saves --------------------------------------------------------------------------------
 
     def _gated(self, effects: Iterable[Effect]) -> tuple[Effect, ...]:
-        """Pass the effects to the gate, with the state and the plans as they are now. Log lines
-        need not wait. Only the first answer to a call counts, and only if the call is open."""
-        notices = []
-        outputs = []
-        answered: set[int] = set()
-        for_steps = []
-        for effect in effects:
-            bare = _bare(effect)
-            if isinstance(bare, Notify):
-                notices.append(effect)
-            elif not isinstance(bare, _Answer):
-                outputs.append(self._effect_output(effect, bare))
-            elif bare.request in self.calls and bare.request not in answered:
-                answered.add(bare.request)
-                outputs.append(self._answer_output(bare))
-                if self.calls.step_id_of(bare.request) and isinstance(bare, Reply):
-                    for_steps.append((bare, outputs[-1]))
         self._has_unsaved_plans = False
-        state, timers = self._to_save()
-        if for_steps:
-            self._step_calls.record(for_steps, has_changed=self.gate.is_changed_by(state, timers))
-            state, timers = self._to_save()
-        return (*notices, *self.gate.handled(state, timers, outputs, wall=self._wall()))
-
-    def _to_save(self) -> tuple[bytes, tuple[SavedTimer, ...]]:
-        timers = self.plans.saved()
-        if self._entries.hidden:
-            timers += self._journal.timers()
-        # A new agent with a key is not in the store, and one that has ended leaves it.
-        is_blank = self.agent.keyed and self._state.value == self._blank and not self._entries
-        return b"" if is_blank else self._state.value, timers
-
-    def _answer_output(self, reply: _Answer) -> Output:
-        """A reply, with the call under which the gate records it."""
-        if isinstance(reply, Fail):
-            outcome = _failure(reply.error)
-            sent = with_tracebacks(outcome, self.agent.name, reply.error)
-            return Output(SendAnswer(reply.request, sent), self.calls.id_of(reply.request), outcome)
-        if isinstance(reply.value, Payload):
-            agent, action = self.calls.target_of(reply.request)
-            declared = self.agent.action(action)
-            as_blob = self.calls.takes_blobs(reply.request)
-            outcome = encode(self._large.reply(agent, declared, reply.value, as_blob=as_blob))
-        else:
-            outcome = encode(CallOutcome(reply.value))
-        send = SendAnswer(reply.request, outcome)
-        if reply.is_kept:
-            return Output(send, self.calls.id_of(reply.request), outcome)
-        return Output(send)
-
-    def _effect_output(self, effect: Effect, bare: Effect) -> Output:
-        """Any other effect. The gate records a call that starts what must not start twice."""
-        if not isinstance(bare, RunAction) or bare.request is None:
-            return Output(effect)
-        # A step goes on by itself, so its call must not begin it again. A durable turn's receipt
-        # sees to that.
-        declared = self.agent.action(bare.action)
-        planned = self.plans.get(bare.call_id)
-        may_repeat = declared.may_repeat and (planned is None or planned.turn == CALLED)
-        is_recorded = not (may_repeat or declared.durable)
-        return Output(effect, self.calls.id_of(bare.request) if is_recorded else None)
+        return self._outbox.gated(effects)
 
     def _resume_saving(self, now: float) -> tuple[Effect, ...]:
         """Let the next save begin, unless it should wait for more callers."""
@@ -606,7 +552,7 @@ class DurableMailbox:
     def _roll_back(self, reason: str, now: float) -> tuple[Effect, ...]:
         """The store has refused a save: go back to the last saved state. `reason`: the reason."""
         saved, outputs = self.gate.refused()
-        dropped = [_bare(output.effect) for output in outputs]
+        dropped = [bare_effect(output.effect) for output in outputs]
         self._state.restore(saved.state or self._blank)
         for effect in dropped:
             if isinstance(effect, RunAction):
@@ -621,36 +567,8 @@ class DurableMailbox:
         asked = [each.request for each in dropped if isinstance(each, SendAnswer | RunAction)]
         for request in dict.fromkeys((*asked, *never_begun)):
             if request is not None and request in self.calls:
-                outcome = self._unsaved(request, reason, has_begun=request not in never_begun)
+                outcome = self._outbox.unsaved_reply(
+                    request, reason, has_begun=request not in never_begun
+                )
                 effects.append(SendAnswer(request, outcome))
         return tuple(effects)
-
-    def _unsaved(self, request: int, reason: str, *, has_begun: bool) -> bytes:
-        """The reply to a call whose save was refused. `has_begun`: if it is a durable turn."""
-        if has_begun and self.calls.target_of(request)[1] in self.turns.names:
-            return _failure(OutcomeUnknown(f"the turn goes on once it can be saved: {reason}"))
-        recorded = self.gate.look_up(self.calls.id_of(request))
-        if recorded is not None:
-            return _repeated_reply(recorded)
-        if self.calls.is_done(request):
-            return _failure(OutcomeUnknown("it was done, and its answer could not be saved"))
-        return encode(CallOutcome(refusal="not-saved", why=reason, is_forgotten=True))
-
-
-def _bare(effect: Effect) -> Effect:
-    """The effect without its cause."""
-    return effect.effect if isinstance(effect, Caused) else effect
-
-
-def _repeated_reply(recorded: SavedReply | str) -> bytes:
-    """The reply to a repeated call. `recorded`: as from `Gate.look_up`."""
-    if isinstance(recorded, str):
-        return _failure(OutcomeUnknown(recorded))
-    if recorded.result is None:
-        return _failure(OutcomeUnknown("it was begun, and its answer is not known"))
-    return recorded.result
-
-
-def _failure(error: Exception) -> bytes:
-    outcome = failure(error)
-    return encode(msgspec.structs.replace(outcome, why=outcome.why[:REASON_LENGTH_MAX]))
