@@ -23,6 +23,7 @@ from muster.runtime._frame_batcher import FrameBatcher
 from muster.runtime.bus import Attachment
 from muster.runtime.lines import Line
 from muster_protocol.agents import chunks, link, streams
+from muster_protocol.agents.call_failures import REASONS
 from muster_protocol.agents.expiry import IDLE
 from muster_protocol.agents.journal import RECEIPTS
 from muster_protocol.agents.long_polls import is_long_poll
@@ -547,12 +548,20 @@ class AgentProcessLink:
                     self.rights.check_call(call)
                     outcome = await self._call(call, deadline=deadline)
         except (Refused, UsageError, OutcomeUnknown, RemoteError) as error:
-            outcome = link.failure(error)
+            is_of_step = call.is_of_step and call.agent != link.SHARED
+            outcome = link.failure(_for_step(error) if is_of_step else error)
         finally:
             del self._outgoing_calls[key]
         if not scope.cancelled_caught:
             outcome = link.for_caller(outcome, call, self.rights.rights)
             self._sender.add(link.CallReply(call.number, encode(outcome)))
+
+
+def _for_step(error: Exception) -> Exception:
+    """A step saves a refusal as its final result. The daemon's own is none: an operator can deploy
+    the missing agent, or grant the missing right."""
+    is_final = isinstance(error, Refused) and error.reason not in REASONS
+    return Refused("failed", str(error)) if is_final else error
 
 
 def _is_measured(call: link.AgentCall, ending: link.Ending) -> bool:

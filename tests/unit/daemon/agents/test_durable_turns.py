@@ -299,6 +299,17 @@ async def test_a_timeout_of_a_call_to_another_agent_is_no_saved_result(world, au
         assert cluster.state("other").lines == ["+1"]
 
 
+async def test_a_turn_that_has_paid_and_calls_a_missing_agent_is_parked(world, autojump_clock):
+    async def body(agent):
+        await world.step("pay")
+        await muster.step("mail", agent.cluster.agent("mailer").call, "note", text="paid")
+
+    async with Cluster(shop(body)) as cluster:
+        refused = await refusal(go(cluster))
+        assert (refused.reason, planned(cluster)[0].is_parked) == ("gave-up", True)
+        assert "there is no agent 'mailer' (perhaps done: mail; done: pay)" in str(refused)
+
+
 async def test_equal_calls_from_two_steps_both_count_after_a_rerun(world, autojump_clock):
     async def body(agent):
         add = functools.partial(agent.cluster.agent("shop", "bob").call, "note", text="+1")
