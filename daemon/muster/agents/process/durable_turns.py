@@ -62,6 +62,11 @@ NAMES_MAX: Final = 40
 
 Effects = tuple[Effect, ...]
 
+PARKED: Final = (
+    "The turn is parked: continue it with `muster state retry`, because a new request would "
+    "repeat its steps"
+)
+
 
 class SaveStep(Effect):
     """An event for the mailbox, and then the effect that the gate releases after the save."""
@@ -328,6 +333,7 @@ class DurableTurns:
             self._plans.reschedule(handler, None, now)
         elif is_parked:
             self._plans.put(planned.parked(last.why))
+            outcome = outcome if is_answer else replace(outcome, why=f"{outcome.why}. {PARKED}")
         else:
             self._plans.remove(planned.id)
         sent = with_tracebacks(encode(outcome), self._agent.name, error)

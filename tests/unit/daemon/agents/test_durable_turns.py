@@ -421,6 +421,7 @@ async def test_a_turn_that_gives_up_is_parked_frees_its_agent_and_can_be_retried
         refused = await refusal(go(cluster))
         assert refused.reason == "gave-up"
         assert "status 429 (perhaps done: mail; done: pay)" in str(refused)
+        assert "The turn is parked: continue it with `muster state retry`" in str(refused)
         await anna(cluster).call("note", text="free")
         await cluster.kill_host()
         await cluster.advance(3 * DAY_S)
