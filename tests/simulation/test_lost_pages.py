@@ -151,6 +151,24 @@ async def test_an_import_replaces_a_damaged_agent(autojump_clock, monkeypatch):
         assert entry.value == b"\1"
 
 
+async def test_a_refused_save_of_a_lost_agent_costs_no_other_save(autojump_clock, monkeypatch):
+    async with chat_cluster(1) as (chat, only):
+        await prepare(chat, only)
+        monkeypatch.setattr("muster.store.snapshots.Snapshots.take_if_due", lambda *_: None)
+        assert isinstance(
+            await chat.do(only, c.Put(min(chat.acknowledged[VICTIM]), b"", 1)), c.Conflict
+        )
+        for key in (r.STATES + "other", "key"):
+            revision = 0
+            for value in (b"1", b"2", b"3"):
+                revision = (await chat.do(only, c.Put(key, value, revision))).revision
+        await chat.cluster.stop(only)
+        damage(only, chat, VICTIM)
+        stored = read_voter(only.host.disk.mount(), salvages=True)
+        assert stored.registry.entry(r.STATES + "other").value == b"3"
+        assert stored.uncertain == ["key"]
+
+
 async def test_a_recovery_replays_the_log_of_the_other_agents(autojump_clock, monkeypatch):
     async with chat_cluster() as (chat, survivor, *others):
         await prepare(chat, survivor)

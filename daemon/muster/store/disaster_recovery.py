@@ -57,13 +57,15 @@ from muster_protocol.limits import VOTER_NUMBERS
 from muster_protocol.membership.peers import Peer, peers_in
 from muster_protocol.store.commands import Command, Done, KeyValue, Put
 from muster_protocol.store.losses import Loss
-from muster_protocol.store.pages import PageName, spans_of
+from muster_protocol.store.pages import PageName, Span, spans_of
 from muster_protocol.store.raft.survivors import Survey, sole_voter
 from muster_protocol.store.raft.translation import call_of
 from muster_protocol.store.raft.witness import load_promises
 from muster_protocol.store.registry import Registry
+from muster_protocol.store.replay import Replay
 from muster_protocol.store.revisions import first_revision
 from muster_protocol.store.slices import Captured
+from muster_protocol.store.usage import STATES
 from muster_protocol.store.versions import ReleaseTooOld, check_release
 from muster_protocol.types import ClusterId, NodeId
 
@@ -91,8 +93,11 @@ class StoredVoter(msgspec.Struct, frozen=True):
     journal: Journal
     registry: Registry
     """The state with the whole log applied."""
+    is_damaged: bool = False
     loss: Loss = Loss()
     """The agents that damaged pages have cost."""
+    uncertain: list[str] = []
+    """The other keys whose last changes could not be replayed with certainty (`Replay`)."""
 
     def survey(self, name: str) -> Survey:
         """The facts for a comparison with other survivors. `name`: the name of this node."""
@@ -160,14 +165,19 @@ def read_voter(files: Files, *, salvages: bool = False) -> StoredVoter | None:
     registry = stored_state(store, manifest)
     registry.paged.cache.read = page_files.offline_reader(files, superblock.generation)
     entries = journal[applied + 1 - journal.first_index :]
-    loss = _drop_damaged_pages(registry) if salvages else Loss()
-    registry = with_log(registry, applied, entries)
-    registry.lost_spans = ()
-    registry.mark_incomplete(loss.agents)
-    return StoredVoter(superblock, journal, registry, loss)
+    if not (spans := _damaged_spans(registry) if salvages else []):
+        return StoredVoter(superblock, journal, with_log(registry, applied, entries))
+    replay = Replay.of(registry.capture())
+    replay.lose(spans)
+    with_log(replay, applied, entries)
+    loss = replay.loss
+    replay.mark_incomplete(loss.agents)
+    damaged = {STATES + agent for agent in loss.agents}
+    uncertain = [key for key in replay.uncertain if key not in damaged]
+    return StoredVoter(superblock, journal, replay, True, loss, uncertain)
 
 
-def _drop_damaged_pages(registry: Registry) -> Loss:
+def _damaged_spans(registry: Registry) -> list[Span]:
     table = registry.paged
     damaged: set[PageName] = set()
     for batch in page_files.batches(list(filter(None, table.names))):
@@ -175,8 +185,7 @@ def _drop_damaged_pages(registry: Registry) -> Loss:
             table.cache.read(batch)
         except page_files.PagesDamaged as error:
             damaged.update(error.names)
-    registry.lost_spans = spans_of(table.firsts, table.names, damaged)
-    return table.loading(lambda: registry.drop_spans(registry.lost_spans)) if damaged else Loss()
+    return spans_of(table.firsts, table.names, damaged)
 
 
 def stored_peers(files: Files) -> tuple[Peer, ...]:

@@ -50,6 +50,17 @@ def described(loss: Loss) -> str:
     return f"the data of {', '.join((*map(called_name, loss.agents), *others))} are damaged"
 
 
+def described_keys(keys: list[str]) -> str:
+    """Such as "chat/anna, the record programs/web, the key 'shop/orders'"."""
+
+    def name(key: str) -> str:
+        if key.startswith(STATES):
+            return called_name(key.removeprefix(STATES))
+        return f"the record {key[1:]}" if key.startswith("\0") else f"the key {key!r}"
+
+    return ", ".join(map(name, keys))
+
+
 def stored_agents(scan: Scan, name: str, task: KeyValue | None) -> Iterator[StoredAgent]:
     """The agent with this full name, or with a slash at its end, all whose names begin so.
 

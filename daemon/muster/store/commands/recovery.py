@@ -240,7 +240,7 @@ def _recover(args: argparse.Namespace, others: list[Survey], context: Context) -
         ranking = ranked(mine, others)
         if not args.yes:
             context.terminal.draw(views.ranking(_ranking_result(ranking)))
-        reason = why_not(ranking, mine, args.as_of, is_damaged=bool(stored.loss))
+        reason = why_not(ranking, mine, args.as_of, is_damaged=stored.is_damaged)
         if reason:
             context.terminal.error(f"{reason[0]}; nothing changed", reason[1])
             return Exit.CONFLICT
@@ -460,7 +460,7 @@ def stored_voter(files: DiskFiles, context: Context | None = None) -> StoredVote
     """The voter's state on disk. With a `context`, it goes on without damaged pages, and names
     their agents there. Errors: NoSeat if this node is not a voter; StorageError."""
     from muster.store.disaster_recovery import read_voter
-    from muster_protocol.agents.stored_agents import described
+    from muster_protocol.agents.stored_agents import described, described_keys
 
     stored = read_voter(files, salvages=context is not None)
     if stored is None:
@@ -468,6 +468,9 @@ def stored_voter(files: DiskFiles, context: Context | None = None) -> StoredVote
     if context is not None and stored.loss:
         effect = "a recovery from this node loses them, but another survivor may have them"
         context.terminal.note(f"warning: {described(stored.loss)}: {effect}")
+    if context is not None and stored.uncertain:
+        effect = "may lack their last changes, or have one that was refused"
+        context.terminal.note(f"warning: these {effect}: {described_keys(stored.uncertain)}")
     return stored
 
 
