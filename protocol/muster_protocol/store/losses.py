@@ -26,7 +26,7 @@ from muster_protocol.store.tables import Tables, end_of
 from muster_protocol.store.usage import ENTRIES, STATES, owner_of
 
 LAST_LOSS: Final = "\0store/loss"
-"""The key with the `Loss` of the newest `Abandon`."""
+"""The key with the `Loss` of the newest `Abandon`, or of the backup that has its revision."""
 
 NAMES_MAX: Final = 500
 """So many of the longest names fit one value."""

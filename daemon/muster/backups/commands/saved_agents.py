@@ -20,8 +20,9 @@ from muster_protocol.agents.export_lines import to_line
 from muster_protocol.agents.stored_agents import StoredAgent, described, stored_agents
 from muster_protocol.errors import LocalError
 from muster_protocol.programs.agent_names import full_name
+from muster_protocol.programs.stored_tasks import STORED_TASKS
 from muster_protocol.store.deletions import TASKS
-from muster_protocol.store.losses import Loss
+from muster_protocol.store.losses import LAST_LOSS, LOSSES, Loss
 
 if TYPE_CHECKING:
     import argparse
@@ -42,6 +43,7 @@ def export(args: argparse.Namespace, context: Context) -> int:
         raise Conflict(f"{name} has no keys", f"muster restore {path} --only {name}")
     task = records.entry(TASKS + name)
     agents: Iterable[StoredAgent] = stored_agents(index.scan, f"{name}/", task)
+    others = {}
     if args.key:
         agents = []
         for key in dict.fromkeys(args.key):
@@ -51,10 +53,14 @@ def export(args: argparse.Namespace, context: Context) -> int:
             if not any(each.is_incomplete or each.exported() for each in found):
                 raise NotFound(f"{path} has no agent {name}/{key}", older)
             agents += found
+    elif task is not None and STORED_TASKS.decode(task.value).kind != "import":
+        raise Conflict(f"{path} was taken during a reset or rollback of {name}", older)
+    elif (loss := records.entry(LAST_LOSS)) is not None and loss.revision == records.revision:
+        others = {each: n for each, n in LOSSES.decode(loss.value).others.items() if each == name}
     context.terminal.note(f"reading {path}, as of {render.local_time(store.header.wall)}")
     if lacks:
         context.terminal.note(f"this backup lacks agents: {lacks}")
-    return print_export(_lines(agents), context)
+    return print_export(_lines(agents, others), context)
 
 
 def _opened(path: Path) -> tuple[Path, Backup, str]:
@@ -66,13 +72,14 @@ def _opened(path: Path) -> tuple[Path, Backup, str]:
     return backup, verified_store(backup, manifest), manifest.missing.get(m.AGENTS, "")
 
 
-def _lines(agents: Iterable[StoredAgent]) -> Iterator[str]:
-    """Errors: LocalError after the last line, if agents were damaged when they were saved."""
+def _lines(agents: Iterable[StoredAgent], others: dict[str, int]) -> Iterator[str]:
+    """Errors: LocalError after the last line, if agents were damaged when they were saved.
+    `others`: as in `Loss`."""
     incomplete = []
     for agent in agents:
         if agent.is_incomplete:
             incomplete.append(agent.name)
         elif exported := agent.exported():
             yield to_line(exported)
-    if incomplete:
-        raise LocalError(f"the export lacks agents, because {described(Loss(incomplete))}")
+    if loss := Loss(incomplete, others):
+        raise LocalError(f"the export lacks agents, because {described(loss)}")
