@@ -5,6 +5,7 @@ import trio
 
 from muster.agents.handlers import stored_tasks
 from muster.agents.handlers.states import StateHandlers
+from muster.backups.handlers.backups import BackupHandlers
 from muster.base.world import SeededEntropy
 from muster.store.disaster_recovery import read_voter, recover
 from muster.store.disk.page_files import PagesDamaged
@@ -12,7 +13,7 @@ from muster_protocol.agents.state import IMPORTING, SAVED_STATES, SavedState
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.control.states import AgentPiece, ClassParams, ImportParams
 from muster_protocol.control.store import BackupParams
-from muster_protocol.errors import Refused
+from muster_protocol.errors import DiskFull, Refused
 from muster_protocol.programs import records as r
 from muster_protocol.programs.agent_names import called_name
 from muster_protocol.store import commands as c
@@ -39,7 +40,7 @@ async def prepare(chat, sim):
     for agent in AGENTS:
         await chat.do(sim, c.Put(r.STATES + agent, SAVED))
     await trio.sleep(1.0)
-    for each in chat.cluster.up:
+    for each in filter(voter_of, chat.cluster.up):
         await voter_of(each).snapshots.covering(voter_of(each).applied_index)
 
 
@@ -136,6 +137,65 @@ async def test_no_page_is_given_up_while_a_voter_that_may_have_it_is_down(autoju
         assert not any(sim.notices("store.pages.lost") for sim in chat.cluster.nodes)
 
 
+async def test_no_page_is_given_up_that_a_voter_has_under_another_name(autojump_clock, monkeypatch):
+    async def has_no_space(*_):
+        raise DiskFull("no space for a snapshot")
+
+    async with chat_cluster() as (chat, leader, follower, intact):
+        await prepare(chat, leader)
+        monkeypatch.setattr("muster.store.snapshots.Snapshots.replace_state", has_no_space)
+        monkeypatch.setattr("muster.store.snapshots.Snapshots.take_if_due", lambda *_: None)
+        registry_of(intact).paged.open_bytes_max = 10**6  # so its changed page gets no name
+        message = min(chat.acknowledged[VICTIM])
+        await chat.do(leader, c.Put(message, message.encode() * 3))
+        await trio.sleep(1.0)
+        for sim in (leader, follower):
+            await voter_of(sim).snapshots.covering(voter_of(sim).applied_index)
+            damage(sim, chat, VICTIM)
+        await voter_of(leader).pager.salvage.find_all_damage()
+        assert voter_of(leader).pager.stored.damaged
+        assert await voter_of(leader).pager.salvage.lost_spans() == []
+
+
+async def test_a_removal_gives_up_no_page_of_a_class_with_a_longer_name(autojump_clock):
+    async with chat_cluster(1) as (chat, only):
+        for _ in range(40):
+            await chat.save(only, "chat-x/1/a")
+        await prepare(chat, only)
+        damage(only, chat, VICTIM)
+        chat.acknowledged["middle"] = set(sorted(chat.acknowledged["chat-x/1/a"])[20:])
+        damage(only, chat, "middle")
+        await voter_of(only).pager.salvage.find_all_damage()
+        removed = await stored_tasks.remove(only.running.ports, "chat", ())
+        assert called_name(VICTIM) in removed.warning
+        assert "chat-x" not in removed.warning
+
+
+async def test_an_export_on_a_host_without_a_vote_goes_on(autojump_clock, monkeypatch):
+    monkeypatch.setattr("muster.agents.stored.transfer.GROUP_BYTES", 1)
+    monkeypatch.setattr("muster_protocol.store.tables.SIZED_AGENTS_MAX", 1)
+    async with chat_cluster(4, founders=3) as (chat, *nodes), trio.open_nursery() as nursery:
+        await prepare(chat, nodes[0])
+        (member,) = (sim for sim in nodes if voter_of(sim) is None)
+        for sim in filter(voter_of, nodes):
+            nursery.start_soon(BackupHandlers(sim.running.ports, audit_of(sim)).serve_members)
+            damage(sim, chat, VICTIM)
+        exported = []
+
+        async def export():
+            async for piece in handlers(member).states_export(ClassParams(name="chat"), ME):
+                assert len(piece.entries) == 4
+                exported.append(f"chat/1/{piece.key}")
+
+        with pytest.raises(Refused, match="the export lacks") as refusal:
+            await export()
+        assert exported == [
+            agent for agent in AGENTS if called_name(agent) not in str(refusal.value)
+        ]
+        assert len(exported) >= len(AGENTS) - 3
+        nursery.cancel_scope.cancel()
+
+
 async def test_an_import_replaces_a_damaged_agent(autojump_clock, monkeypatch):
     monkeypatch.setattr("muster.agents.stored.transfer.shard_of", lambda _: "1")
     async with chat_cluster(1) as (chat, only):
@@ -143,12 +203,30 @@ async def test_an_import_replaces_a_damaged_agent(autojump_clock, monkeypatch):
         damage(only, chat, VICTIM)
         piece = AgentPiece(key=VICTIM[-2:], saved=SAVED, entries={"new": b"\1"})
         params = ImportParams(name="chat", pieces=[piece], replace=True)
-        with pytest.raises(Refused, match=f"{called_name(VICTIM)}.* repeat the import"):
-            await handlers(only).states_import(params, ME)
-        lost_in(registry_of(only), chat)
-        await handlers(only).states_import(params, ME)
+        assert called_name(VICTIM) in (await handlers(only).states_import(params, ME)).warning
         (entry,) = (await chat.do(only, c.List(r.entries_of(VICTIM)))).entries
         assert entry.value == b"\1"
+
+
+async def test_an_import_whose_staged_entries_are_lost_is_refused(autojump_clock, monkeypatch):
+    monkeypatch.setattr("muster.agents.stored.transfer.shard_of", lambda _: "1")
+    async with chat_cluster(1) as (chat, only):
+        await prepare(chat, only)
+        chat.acknowledged["staged"] = {"entry-39"}
+        entries = {f"{n:02}": f"entry-{n:02}".encode() * 3 for n in range(40)}
+        first = AgentPiece(key="new", entries=entries, total_entries=41, total_bytes=1_000)
+        params = ImportParams(name="chat", pieces=[first], replace=True)
+        revisions = (await handlers(only).states_import(params, ME)).revisions
+        for agent in AGENTS:  # displaces the staged pages from memory
+            await chat.check(only, agent)
+        await voter_of(only).snapshots.covering(voter_of(only).applied_index)
+        damage(only, chat, "staged")
+        last = AgentPiece(key="new", entries={"40": b"1"}, saved=SAVED)
+        params = ImportParams(name="chat", pieces=[last], replace=True, continues=revisions)
+        for _ in range(2):
+            with pytest.raises(Refused, match=r"the import"):
+                await handlers(only).states_import(params, ME)
+        assert isinstance(await chat.do(only, c.Get(r.STATES + "chat/1/new")), c.NotFound)
 
 
 async def test_a_refused_save_of_a_lost_agent_costs_no_other_save(autojump_clock, monkeypatch):

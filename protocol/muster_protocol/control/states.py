@@ -130,18 +130,22 @@ class ImportParams(ClassParams, frozen=True, kw_only=True):
 
 
 class PiecesResult(Result, frozen=True, kw_only=True):
-    """The revision of each stored piece, by key. An agent that was left alone has 0."""
+    """The revision of each stored piece, by key. An agent that was left alone has 0.
+    `warning`: as in `ImportResult`."""
 
     schema: str = "muster.agent-pieces/1"
     revisions: dict[str, int]
+    warning: str = ""
 
 
 class ImportResult(Result, frozen=True, kw_only=True):
-    """How many agents were `imported`, and the keys that were `skipped` because they exist."""
+    """How many agents were `imported`, and the keys that were `skipped` because they exist.
+    `warning` names the agents whose damaged pages the import has given up."""
 
     schema: str = "muster.state-import/1"
     imported: int
     skipped: list[str]
+    warning: str = ""
 
 
 class MigrationPage(Result, frozen=True, kw_only=True):

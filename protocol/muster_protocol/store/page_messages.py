@@ -37,6 +37,12 @@ class LostSpansWanted(msgspec.Struct, frozen=True, array_like=True, tag=4):
     """The reply has the spans of this voter's damaged pages of which no other voter has a copy."""
 
 
+class DamageWanted(msgspec.Struct, frozen=True, array_like=True, tag=5):
+    """This voter verifies its own pages with these keys. The reply has the spans of its damage."""
+
+    spans: list[Span]
+
+
 class DiskState(msgspec.Struct, frozen=True, array_like=True):
     """`is_unmigrated`: this replica keeps the agents' data in memory, for lack of space.
     `has_pages`: it has begun to write pages."""
@@ -46,7 +52,7 @@ class DiskState(msgspec.Struct, frozen=True, array_like=True):
     has_pages: bool = False
 
 
-PageRequest = PagesWanted | FreshSnapshotWanted | DiskStateWanted | LostSpansWanted
+PageRequest = PagesWanted | FreshSnapshotWanted | DiskStateWanted | LostSpansWanted | DamageWanted
 
 PAGE_REQUESTS: Final[Decoder[PageRequest]] = Decoder(PageRequest)
 SENT_PAGES: Final[Decoder[dict[PageName, bytes]]] = Decoder(dict[PageName, bytes])

@@ -8,6 +8,7 @@ measured and deleted without reading the pages inside it.
 
 from __future__ import annotations
 
+import bisect
 import hashlib
 import struct
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
@@ -92,6 +93,18 @@ def spans_of(
             is_next = bool(spans) and spans[-1][1] == first
             spans.append((spans.pop()[0] if is_next else first, end))
     return spans
+
+
+def pages_in(
+    firsts: Sequence[str], names: Sequence[PageName], spans: Iterable[Span]
+) -> set[PageName]:
+    """The names of those pages of a directory that may have keys of these spans."""
+    found: set[PageName] = set()
+    for first, end in spans:
+        found.update(
+            names[bisect.bisect_right(firsts, first) - 1 : bisect.bisect_left(firsts, end)]
+        )
+    return found - {b""}
 
 
 def entries_in(data: bytes) -> list[KeyValue]:

@@ -76,6 +76,14 @@ class StoreWanted(msgspec.Struct, frozen=True, array_like=True, tag="store"):
     salvage: bool = False
 
 
+class AgentsWanted(msgspec.Struct, frozen=True, array_like=True, tag="agents"):
+    """The first message to a voter. Each `Piece` of the reply is an item of `states.export`, for
+    the agents after the one with this full name."""
+
+    name: ProgramName
+    after: str
+
+
 class Began(msgspec.Struct, frozen=True, array_like=True, tag="began"):
     """The host has accepted. `wall`: of an export, when the volume looked like this."""
 
@@ -138,6 +146,8 @@ class Restored(msgspec.Struct, frozen=True, array_like=True, tag="restored"):
 
 Message = Began | Piece | Finished | Failed | Capacity | Retained | Restored | Listed
 
-WANTED: Final[Decoder[ArchiveWanted | StoreWanted]] = Decoder(ArchiveWanted | StoreWanted)
+Wanted = ArchiveWanted | StoreWanted | AgentsWanted
+
+WANTED: Final[Decoder[Wanted]] = Decoder(Wanted)
 ARCHIVES_WANTED: Final[Decoder[ArchiveWanted]] = Decoder(ArchiveWanted)
 MESSAGES: Final[Decoder[Message]] = Decoder(Message)

@@ -219,6 +219,9 @@ def _import(args: argparse.Namespace, context: Context) -> int:
         except UsageError as error:
             raise UsageError(f"{error}; earlier lines may have been imported") from error
     context.show(result, lambda _: [f"imported {_agents(result.imported)}"])
+    if result.warning:
+        fix = "import those of them that this file lacks, too"
+        context.terminal.note(f"warning: {result.warning}, and were given up: {fix}")
     if result.skipped:
         keys = ", ".join(result.skipped[:KEYS_SHOWN])
         keys += ", ..." if len(result.skipped) > KEYS_SHOWN else ""

@@ -7,16 +7,22 @@ from the cache, and can leave out a damaged page.
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Iterator
+from contextlib import aclosing
 from typing import TYPE_CHECKING, Final
 
+from muster.base.net.peers import CONNECTION_ERRORS
 from muster.store.handlers.copies import StoreCopy, store_copy
+from muster.store.handlers.stored_records import consistency_of
 from muster_protocol.agents.stored_agents import described, stored_agents
+from muster_protocol.base.wire.framing import Decoder, encode
+from muster_protocol.base.wire.hello import Purpose
 from muster_protocol.control.states import AgentPiece, pieces_of
 from muster_protocol.errors import Refused
 from muster_protocol.programs.records import PROGRAMS
 from muster_protocol.programs.stored_tasks import STORED_TASKS
 from muster_protocol.store.deletions import TASKS
 from muster_protocol.store.losses import Loss
+from muster_protocol.volumes import archives as a
 
 if TYPE_CHECKING:
     from muster.store.access import StoreAccess
@@ -25,14 +31,43 @@ if TYPE_CHECKING:
 GROUP_BYTES: Final = 512 * 1024
 """The thread reads about so much at a time."""
 
+PIECE_TIMEOUT_S: Final = 600.0
+"""Between two pieces, the leader may read all its pages."""
+
+_PIECES: Final[Decoder[AgentPiece]] = Decoder(AgentPiece)
+
+
+async def export_of_leader(node: StoreAccess, name: str, after: str) -> AsyncGenerator[AgentPiece]:
+    """The leader's `VoterExport`, for a node without a replica. Errors: Refused."""
+    leader = consistency_of(node).leader()
+    member = next((each for each in node.others() if each.id == leader), None)
+    if member is None:
+        raise Refused("timed-out", "the cluster has no leader at the moment: try again")
+    try:
+        async with aclosing(
+            await node.streams.dial(leader, member.address, Purpose.BACKUP)
+        ) as voter:
+            await voter.send(encode(a.AgentsWanted(name, after)))
+            while True:
+                message: a.Message = a.Failed(f"{member.name} does not answer")
+                with node.clock.move_on_after(PIECE_TIMEOUT_S):
+                    message = a.MESSAGES.decode(await voter.receive())
+                if not isinstance(message, a.Piece):
+                    break
+                yield _PIECES.decode(message.data)
+    except CONNECTION_ERRORS as error:
+        raise Refused("down", f"the export from {member.name} broke off: try again") from error
+    if isinstance(message, a.Failed):
+        raise Refused("failed", message.why)
+
 
 class VoterExport:
     """One export of the class `name`."""
 
-    def __init__(self, node: StoreAccess, name: str) -> None:
+    def __init__(self, node: StoreAccess, name: str, after: str = "") -> None:
         self._node = node
         self._name = name
-        self._after = ""
+        self._after = after
         """The last agent that was read."""
         self._incomplete: dict[str, None] = {}
         self._created = 0

@@ -10,8 +10,8 @@ from typing import Final
 import msgspec
 
 from muster.agents.caller import AgentCaller
-from muster.agents.handlers.exports import VoterExport
-from muster.agents.handlers.lost_pages import give_up_pages, loss_since
+from muster.agents.handlers.exports import VoterExport, export_of_leader
+from muster.agents.handlers.lost_pages import OverLostPages
 from muster.agents.handlers.ports import AgentHandlerContext
 from muster.agents.handlers.restarts import (
     RESTART_TIMEOUT_S,
@@ -84,7 +84,9 @@ class StateHandlers(Handlers[AgentHandlerContext]):
         return VoterExport(self._node, name).pieces()
 
     def _export_through_leader(self, name: str) -> AsyncGenerator[s.AgentPiece]:
-        return transfer.export(AgentStore(self._read_patiently), name)
+        salvages = features.SALVAGE.in_cluster(self._node.cluster_version())
+        rest = functools.partial(export_of_leader, self._node, name) if salvages else None
+        return transfer.export(AgentStore(self._read_patiently), name, rest)
 
     async def _read_patiently(self, operation: Operation) -> StoreResult:
         """An export may take minutes, and should outlast an election. Errors: Refused."""
@@ -103,17 +105,13 @@ class StateHandlers(Handlers[AgentHandlerContext]):
         may_stage = features.STAGED_IMPORTS.in_cluster(version)
         calling = self._node.caller() if features.LIVE_IMPORTS.in_cluster(version) else None
         reload = functools.partial(reloads.reload, self._node, calling.call) if calling else None
-        revision = consistency_of(self._node).revision()
-        try:
-            return await transfer.import_pieces(
-                store, params, self._clock, may_stage=may_stage, reload=reload
-            )
-        except Refused as refused:
-            if not (params.replace and await give_up_pages(self._node, params.name, refused)):
-                raise
-            loss = await loss_since(self._node, revision) or "pages are damaged"
-            reason = f"{loss}, and were given up now: repeat the import, with all of these agents"
-            raise Refused("conflict", reason) from refused
+        pages = OverLostPages(self._node, params.name)
+        if params.replace:
+            store = AgentStore(pages.execute)
+        result = await transfer.import_pieces(
+            store, params, self._clock, may_stage=may_stage, reload=reload
+        )
+        return msgspec.structs.replace(result, warning="; ".join(pages.losses))
 
     async def states_migrate(self, params: p.AgentsParams, caller: Caller) -> s.MigrationPage:
         store = await self._store_for("a migration of all keys")

@@ -15,6 +15,7 @@ from __future__ import annotations
 import functools
 import math
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
+from contextlib import aclosing
 from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
@@ -48,6 +49,7 @@ from muster_protocol.store.commands import (
     Measured,
     Put,
     Summarize,
+    Summarized,
     Transaction,
 )
 from muster_protocol.store.deletions import TASKS
@@ -59,6 +61,9 @@ if TYPE_CHECKING:
 Reload = Callable[[str, int], Awaitable[None]]
 """Makes the agent with this user-facing name use a state of this revision, or a later one."""
 
+Rest = Callable[[str], AsyncGenerator[AgentPiece]]
+"""Exports the agents after the one with this full name, from a voter's copy of the store."""
+
 READS_MAX: Final = 20
 """How often an export reads an agent that changes meanwhile."""
 
@@ -69,20 +74,32 @@ STOPPED_WITHIN_S: Final = 25.0
 """A host that has died holds its shards for 12 s."""
 
 
-async def export(store: AgentStore, name: str) -> AsyncGenerator[AgentPiece]:
-    """The pieces of all agents of a class. Errors: Refused."""
+async def export(
+    store: AgentStore, name: str, rest: Rest | None = None
+) -> AsyncGenerator[AgentPiece]:
+    """The pieces of all agents of a class. `rest` goes on at damaged data. Errors: Refused."""
     _, at_start = await store.keyed_class(name)
     if not await finish_import(store, name) and await store.read(TASKS + name) is not None:
         raise Refused("conflict", f"a reset or rollback of {name} is under way: muster state list")
-    page = first_page = await store.summaries(Summarize(f"{name}/"))
-    while True:
-        for group in _groups(page.agents):
-            for pieces in await concurrently(functools.partial(_read_agent, store), group):
-                for piece in pieces:
-                    yield piece
-        if not page.more:
-            break
-        page = await store.summaries(Summarize(f"{name}/", page.agents[-1].agent))
+    first_page = Summarized(0, (), more=False)
+    after = ""
+    try:
+        page = first_page = await store.summaries(Summarize(f"{name}/"))
+        while True:
+            for group in _groups(page.agents):
+                for pieces in await concurrently(functools.partial(_read_agent, store), group):
+                    for piece in pieces:
+                        yield piece
+                after = group[-1]
+            if not page.more:
+                break
+            page = await store.summaries(Summarize(f"{name}/", after))
+    except Refused as refused:
+        if rest is None or refused.reason not in ("down", "failed"):
+            raise
+        async with aclosing(rest(after)) as remaining:
+            async for piece in remaining:
+                yield piece
     _, at_end = await store.keyed_class(name)
     if at_end != at_start and first_page.agents:
         # A deployment keeps the agents. A reset or a removal deletes them, the first one first.
@@ -152,13 +169,18 @@ async def import_pieces(
     writer = _Writer(store, params, is_unchanged, may_stage=may_stage)
     # The later pieces of large agents go one by one, because a class has one task at a time.
     later = [piece for piece in params.pieces if may_stage and params.continues.get(piece.key)]
-    revisions = {piece.key: await writer.stage(piece) for piece in later}
+
+    async def put(write: Callable[[AgentPiece], Awaitable[int]], piece: AgentPiece) -> int:
+        """An agent reloads at once, because another one may fail the request."""
+        revision = await write(piece)
+        if piece.saved and program.is_wanted and reload is not None:
+            await reload(f"{name}/{piece.key}", revision)
+        return revision
+
+    revisions = {piece.key: await put(writer.stage, piece) for piece in later}
     rest = [piece for piece in params.pieces if piece.key not in revisions]
-    written = await concurrently(writer.write, rest)
+    written = await concurrently(functools.partial(put, writer.write), rest)
     revisions |= zip((piece.key for piece in rest), written, strict=True)
-    if program.is_wanted and reload is not None:
-        whole = [piece.key for piece in params.pieces if piece.saved]
-        await concurrently(lambda key: reload(f"{name}/{key}", revisions[key]), whole)
     return PiecesResult(revisions=revisions)
 
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 import trio
 from msgspec.structs import replace
 
+from muster.agents.handlers.exports import VoterExport
 from muster.backups.handlers.renamed_hosts import new_host_names, rename_in_earlier_versions
 from muster.backups.link import ARCHIVES, transfer
 from muster.base.net.peers import serving
@@ -119,7 +120,11 @@ class BackupHandlers(Handlers[BackupHandlerContext]):
         if isinstance(wanted := a.WANTED.decode(request), a.ArchiveWanted):
             await ARCHIVES.relay(self._node, member, request)
             return
-        items = self._local_store(Caller(0, os.getuid(), os.getgid()), wanted.salvage)
+        items: AsyncGenerator[object]
+        if isinstance(wanted, a.AgentsWanted):
+            items = VoterExport(self._node, wanted.name, wanted.after).pieces()
+        else:
+            items = self._local_store(Caller(0, os.getuid(), os.getgid()), wanted.salvage)
         try:
             async with contextlib.aclosing(items):
                 async for item in items:

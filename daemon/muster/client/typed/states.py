@@ -114,6 +114,7 @@ class AsyncStates:
         from muster.client._import_batches import import_batches
 
         revisions: dict[str, int] = {}
+        warnings = []
         for batch in import_batches(lines):
             pieces = [piece for piece in batch if revisions.get(piece.key) != 0]
             stored = await self._client.call(
@@ -127,8 +128,12 @@ class AsyncStates:
                 },
             )
             revisions |= stored.revisions
+            warnings.append(stored.warning)
         skipped = [key for key, revision in revisions.items() if not revision]
-        return ImportResult(imported=len(revisions) - len(skipped), skipped=skipped)
+        warning = "; ".join(filter(None, warnings))
+        return ImportResult(
+            imported=len(revisions) - len(skipped), skipped=skipped, warning=warning
+        )
 
     async def migrate(
         self, name: str, *, on_progress: Callable[[MigrationResult], object] | None = None

@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING, Final
 
 from muster.base.net.peers import CONNECTION_ERRORS
 from muster.store.disk.page_files import batches
-from muster.store.paging.exchange import fetch_pages
-from muster_protocol.store.pages import Span, spans_of
+from muster.store.paging.exchange import ask, fetch_pages
+from muster_protocol.store.page_messages import LOST_SPANS, DamageWanted
+from muster_protocol.store.pages import Span, pages_in, spans_of
 
 if TYPE_CHECKING:
     from muster.store.paging.repair import Repair
@@ -51,6 +52,28 @@ class Salvage:
         """The known damage of which no voter has a copy. None counts while one does not answer."""
         if not await self._await_repair():
             return []
+        spans = self._damage()
+        verdicts = []
+        # A voter that lacks a page may have its keys in one that is changed, or split differently.
+        for peer in self._others() if spans else ():
+            try:
+                verdicts.append(
+                    LOST_SPANS.decode(await ask(self._ports, peer, DamageWanted(spans)))
+                )
+            except CONNECTION_ERRORS:
+                return []
+        table = self._stored.table
+        shared = (pages_in(table.firsts, table.names, each) for each in verdicts)
+        return spans_of(table.firsts, table.names, self._stored.damaged.intersection(*shared))
+
+    async def own_damage(self, spans: Sequence[Span]) -> list[Span]:
+        """Verify the pages with these keys. Returns all damage that this voter knows of."""
+        table = self._stored.table
+        for batch in batches(sorted(pages_in(table.firsts, table.names, spans))):
+            await self._stored.read(batch, is_bulk=True)
+        return self._damage()
+
+    def _damage(self) -> list[Span]:
         table = self._stored.table
         return spans_of(table.firsts, table.names, self._stored.damaged)
 

@@ -10,8 +10,10 @@ import pytest
 import trio
 
 import muster
+from muster.agents.stored import transfer
 from muster.client.errors import Conflict, RequestError
 from muster.testing import Cluster
+from muster_protocol.errors import Refused
 
 pytestmark = pytest.mark.slow
 
@@ -104,3 +106,20 @@ async def test_a_state_that_does_not_fit_the_code_is_reported(autojump_clock):
         line = json.dumps({"key": "anna", "state": {"turns": "many"}})
         with pytest.raises(RequestError, match="chat/anna is imported, but cannot run"):
             await cluster.states.import_lines("chat", [line], replace=True)
+
+
+async def test_the_agents_beside_a_refused_one_use_their_new_data(autojump_clock, monkeypatch):
+    write = transfer._Writer.write
+
+    async def unless_ben(writer, piece):
+        if piece.key == "ben":
+            raise Refused("full", "chat has reached its quota")
+        return await write(writer, piece)
+
+    monkeypatch.setattr(transfer._Writer, "write", unless_ben)
+    async with Cluster(Chat) as cluster:
+        await cluster.agent("chat", "anna").call("say")
+        lines = [json.dumps({"key": key, "state": {"turns": 7}}) for key in ("anna", "ben")]
+        with pytest.raises(RequestError, match="quota"):
+            await cluster.states.import_lines("chat", lines, replace=True)
+        assert list(await cluster.agent("chat", "anna").call("read")) == [7, 0]
