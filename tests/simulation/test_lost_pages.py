@@ -20,7 +20,14 @@ from muster_protocol.store import commands as c
 from muster_protocol.store.registry import Registry
 from testkit.control import ME, audit_of, store_requests_of
 from testkit.node_cluster import registry_of
-from testkit.paged_cluster import AGENTS, chat_cluster, damage, use_tiny_pages, voter_of
+from testkit.paged_cluster import (
+    AGENTS,
+    chat_cluster,
+    damage,
+    database_of,
+    use_tiny_pages,
+    voter_of,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -90,6 +97,22 @@ async def test_a_backup_and_an_export_go_on_and_name_the_agents(
         assert all(len(piece.entries) == 4 for piece in exported.values())
         for text in (lacks, str(refusal.value)):
             assert [agent for agent in AGENTS if called_name(agent) in text] == lost
+
+
+@pytest.mark.parametrize("zeroed", [slice(0, 100), slice(4096, 8192)], ids=["header", "tree"])
+async def test_a_backup_and_a_removal_go_on_after_damage_to_sqlite_itself(autojump_clock, zeroed):
+    async with chat_cluster(1) as (chat, only):
+        await prepare(chat, only)
+        await chat.do(only, c.Put("key", b"1"))
+        await chat.cluster.stop(only)
+        only.host.disk.files[database_of(only)].data[zeroed] = bytes(zeroed.stop - zeroed.start)
+        await chat.cluster.start(only)
+        await trio.sleep(5.0)
+        restored, lacks = await backup(only, salvage=True)
+        assert "agents of chat" in lacks
+        assert restored.entry("key").value == b"1"
+        await stored_tasks.remove(only.running.ports, "chat", ())
+        await chat.cluster.until(lambda: not registry_of(only).usage.programs)
 
 
 async def test_a_page_that_another_voter_has_costs_nothing(autojump_clock):
@@ -227,6 +250,31 @@ async def test_an_import_whose_staged_entries_are_lost_is_refused(autojump_clock
             with pytest.raises(Refused, match=r"the import"):
                 await handlers(only).states_import(params, ME)
         assert isinstance(await chat.do(only, c.Get(r.STATES + "chat/1/new")), c.NotFound)
+
+
+async def test_an_agent_stays_incomplete_if_its_import_loses_a_page(autojump_clock, monkeypatch):
+    async def leave_to_the_leader(*_):
+        return False
+
+    monkeypatch.setattr("muster.agents.stored.transfer.shard_of", lambda _: "1")
+    monkeypatch.setattr("muster.agents.stored.transfer.finish_import", leave_to_the_leader)
+    async with chat_cluster(1) as (chat, only):
+        await prepare(chat, only)
+        chat.acknowledged["staged"] = {"entry-20"}
+        entries = {f"{n:02}": f"entry-{n:02}".encode() * 3 for n in range(40)}
+        revisions = {}
+        for piece in (AgentPiece(key="new", entries=entries), AgentPiece(key="new", saved=SAVED)):
+            params = ImportParams(name="chat", pieces=[piece], continues=revisions)
+            revisions = (await handlers(only).states_import(params, ME)).revisions
+        for agent in AGENTS:  # displaces the staged pages from memory
+            await chat.check(only, agent)
+        await voter_of(only).snapshots.covering(voter_of(only).applied_index)
+        damage(only, chat, "staged")
+        with pytest.raises(Refused, match="new data of chat/new are damaged"):
+            await stored_tasks._finish(only.running.ports, "chat", within_s=60.0)
+        assert await stored_tasks._finish(only.running.ports, "chat", within_s=60.0)
+        state = (await chat.do(only, c.Get(r.STATES + "chat/1/new"))).entry
+        assert SAVED_STATES.decode(state.value).code == IMPORTING
 
 
 async def test_a_refused_save_of_a_lost_agent_costs_no_other_save(autojump_clock, monkeypatch):

@@ -74,7 +74,7 @@ async def _end_imports(store: AgentStore, spans: Sequence[Span]) -> list[str]:
 
 
 class OverLostPages:
-    """Executes the operations of an import, and gives up the lost pages that are in their way."""
+    """Executes changes of one program, and gives up the lost pages that are in their way."""
 
     def __init__(self, node: StoreAccess, name: str) -> None:
         self._node = node

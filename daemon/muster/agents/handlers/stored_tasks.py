@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from muster.agents.handlers.lost_pages import give_up_pages, loss_since
+from muster.agents.handlers.lost_pages import OverLostPages, give_up_pages, loss_since
 from muster.agents.stored import tasks
 from muster.agents.stored.access import AgentStore
 from muster.base.notices import RateLimitedNotices
@@ -68,7 +68,7 @@ async def remove(
     node: StoreAccess, name: str, code: tuple[str, ...], expected: PlanBasis | None = None
 ) -> RemovedResult | None:
     """Remove a program. None if there was no such program."""
-    store = agent_store(node)
+    store = AgentStore(OverLostPages(node, name).execute)  # the first step deletes a state
     revision = consistency_of(node).revision()
     was_there = await tasks.begin_removal(store, name, code, expected)
     try:

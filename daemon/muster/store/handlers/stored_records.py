@@ -135,7 +135,8 @@ class StoredRecords:
 
     async def revision_of_quorum(self) -> int:
         """A revision that includes every write acknowledged so far."""
-        return (await self.execute(commands.List(limit=1))).revision
+        # A listing would need the first page of agents' data, which may be damaged.
+        return (await self.execute(commands.Get("any"))).revision
 
 
 async def until_cluster_version(node: StoreAccess, feature: features.Feature) -> None:
