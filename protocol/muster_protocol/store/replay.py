@@ -187,7 +187,7 @@ class Replay(Registry):
         usage = self.usage
         return self.store_bytes + self._lost_bytes > self.store_bytes_max or any(
             usage.programs.get(name, 0) + lost > usage.quotas.get(name, math.inf)
-            for name in set(map(owner_of, keys))
+            for name in dict.fromkeys(map(owner_of, keys))
             if (lost := self._lost_by_program[name])
         )
 

@@ -40,6 +40,11 @@ _PIECES: Final[Decoder[AgentPiece]] = Decoder(AgentPiece)
 async def export_of_leader(node: StoreAccess, name: str, after: str) -> AsyncGenerator[AgentPiece]:
     """The leader's `VoterExport`, for a node without a replica. Errors: Refused."""
     leader = consistency_of(node).leader()
+    if leader == node.me:  # it has got a seat during the export
+        async with aclosing(VoterExport(node, name, after).pieces()) as pieces:
+            async for piece in pieces:
+                yield piece
+        return
     member = next((each for each in node.others() if each.id == leader), None)
     if member is None:
         raise Refused("timed-out", "the cluster has no leader at the moment: try again")
