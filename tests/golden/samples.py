@@ -163,6 +163,14 @@ SAMPLES: Final[Mapping[str, tuple[Any, ...]]] = {
         page_messages.FreshSnapshotWanted(9),
         page_messages.DiskStateWanted(),
     ),
+    "pages-1.8": (page_messages.LostSpansWanted(), page_messages.DamageWanted([("a/", "a/b")])),
+    "batch-1.8": (
+        commands.Batch(
+            "0f" * 12,
+            4,
+            (commands.Command("5" * 32, 18, 8, 1.5, commands.Abandon((), (("a/", "a/b"),))),),
+        ),
+    ),
     "page-1.7": (
         slices.DirectorySlice([""], [PAGE_NAME]),
         slices.UsageSlice({"a": 74}, {"a": {"c0": 1}}),
