@@ -262,6 +262,8 @@ class RunningAgents:
             else:
                 run.receive_call(call, caller)
             return
+        if declared.durable:  # a caller may spell it with capitals
+            call = replace(call, action=declared.name)
         if call.request_id and declared.durable:
             call = replace(call, since=None)  # its receipt outlasts what the gate remembers
         if call.request_id and not (declared.durable or call.id_is_optional):

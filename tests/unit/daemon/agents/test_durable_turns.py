@@ -1037,3 +1037,10 @@ async def test_the_resend_of_an_interrupted_turn_takes_its_record_over(world, au
         assert await anna(cluster).call("go") == "done"
         await cluster.advance(300)
         assert (cluster.state("shop", "anna").lines, planned(cluster)) == (["go"], [])
+
+
+async def test_a_turn_that_is_called_with_a_capital_runs_once(autojump_clock, world):
+    async with Cluster(shop(steps(world, "pay"))) as cluster:
+        request = anna(cluster, timeout_s=30).request("r1")
+        assert await request.call("Go") == await request.call("Go") == await go(cluster)
+        assert world.attempts == 1
