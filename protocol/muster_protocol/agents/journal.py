@@ -27,7 +27,13 @@ import msgspec
 from msgspec.structs import replace
 
 from muster_protocol.agents import pydantic_models, values
-from muster_protocol.agents.entries import BULK_BYTES_MAX, BULK_MAX, Entries, TooLarge
+from muster_protocol.agents.entries import (
+    BULK_BYTES_MAX,
+    BULK_MAX,
+    ENTRIES_BYTES_MAX,
+    Entries,
+    TooLarge,
+)
 from muster_protocol.agents.link import CALL_S_MAX, AgentCall
 from muster_protocol.agents.planned import PlannedAction
 from muster_protocol.agents.state import SavedTimer
@@ -59,6 +65,9 @@ NAME_BYTES_MAX: Final = 200
 STEP_CALLS_MAX: Final = 10_000
 STEP_CALL_BYTES_MAX: Final = 16 * 1024
 """The receipts of one agent for the calls of steps, and the reply in each. That fits any save."""
+
+SMALL_REPLY_BYTES_MAX: Final = 1024
+"""The reply in such a receipt once half of the agent's space is used. Larger ones would fill it."""
 
 TRIM_INTERVAL: Final = EXPIRY_BATCH // 2
 """After so many new ones, the oldest of too many are deleted. Finding those reads all."""
@@ -253,7 +262,9 @@ class Journal:
 
     def end_call(self, request_id: str, outcome: bytes, *, wall: float) -> None:
         """Record that a call is done. `outcome`: b"" if it is too large."""
-        kept = outcome if len(outcome) <= STEP_CALL_BYTES_MAX else b""
+        has_space = self._entries.size < ENTRIES_BYTES_MAX // 2
+        bytes_max = STEP_CALL_BYTES_MAX if has_space else SMALL_REPLY_BYTES_MAX
+        kept = outcome if len(outcome) <= bytes_max else b""
         receipt = Receipt("", RETENTION_S, wall + RETENTION_S, True, kept)
         self._entries[_STEP_CALLS + request_id] = encode(receipt)
         self._first_expiry = min(self._first_expiry, receipt.expires_wall)

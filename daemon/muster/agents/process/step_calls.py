@@ -19,6 +19,7 @@ from muster_protocol.agents.payloads import Payload
 from muster_protocol.agents.state import SavedReply
 from muster_protocol.agents.streams import ITEMS_LOST
 from muster_protocol.base.wire.framing import encode
+from muster_protocol.errors import UsageError
 
 
 class StepCalls:
@@ -44,11 +45,20 @@ class StepCalls:
     def record(self, replies: Iterable[tuple[Reply, Output]], *, has_changed: bool) -> None:
         """Write the receipts for these replies of an event. `has_changed`: the agent has."""
         for reply, output in replies:
-            declared = self._agent.method_actions.get(self._calls.target_of(reply.request)[1])
-            if declared is None or declared.read_only or declared.durable or declared.is_stream:
-                continue
-            if (has_changed or declared.is_effectful) and self._agent.own_entries.takes_receipts:
+            if self._needs_receipt(self._calls.target_of(reply.request)[1], has_changed):
                 outcome = b"" if isinstance(reply.value, Payload) else output.effect.outcome
                 id_ = self._calls.step_id_of(reply.request)
                 self._journal.end_call(id_, outcome, wall=self._wall())
                 self._agent.own_entries.encoded.commit()
+
+    def _needs_receipt(self, action: str, has_changed: bool) -> bool:
+        """An action that may be repeated needs none unless it has changed the agent. A step that
+        polls it would otherwise get the same answer in each attempt."""
+        try:
+            declared = self._agent.action(action)
+        except UsageError:  # a reserved action
+            return False
+        if declared.read_only or declared.durable or declared.is_stream:
+            return False
+        is_done_once = declared.is_effectful and not declared.may_repeat
+        return (has_changed or is_done_once) and self._agent.own_entries.takes_receipts

@@ -6,7 +6,7 @@ import trio
 
 import muster
 from muster.testing import Cluster
-from muster_protocol.agents import journal
+from muster_protocol.agents import entries, journal
 from muster_protocol.agents.planned import RETRY, planned_in
 from muster_protocol.agents.state import REPLIES_MAX, SAVED_STATES
 from muster_protocol.programs.records import STATES, entries_of
@@ -17,8 +17,14 @@ class Balance(msgspec.Struct):
     cents: int = 0
 
 
+@muster.action(name="CreditByFunction")
+def credit_by_function(state, _params, context):
+    return Balance(state.cents + 1), (context.reply(str(state.cents + 1)),)
+
+
 class Ledger(muster.Agent):
     state: Balance
+    actions = (credit_by_function,)
 
     @muster.action
     def credit(self, size: int = 0) -> str:
@@ -45,6 +51,10 @@ class Ledger(muster.Agent):
     @muster.action
     def report(self, size: int) -> str:
         return " " * size
+
+    @muster.action(retries=1)
+    async def poll(self) -> str:
+        return str(self.state.cents)
 
 
 def desk(action, *, times=1, **params):
@@ -101,6 +111,32 @@ async def test_a_repeated_step_gets_the_first_answer(autojump_clock, action, wai
         assert cluster.state("ledger").cents == 1 + others
         await cluster.advance(2 * journal.RETENTION_S)
         assert receipts(cluster) == []
+
+
+@pytest.mark.parametrize("action", ["CreditByFunction", "Credit"])
+async def test_a_receipt_does_not_depend_on_how_an_action_is_named(autojump_clock, action):
+    async with Cluster(desk(action), Ledger) as cluster:
+        await park(cluster)
+        await cluster.advance(100)
+        await cluster.agent("ledger").call("credit")
+        assert await go_on(cluster) == "1"
+        assert cluster.state("ledger").cents == 2
+
+
+async def test_a_repeated_step_gets_news_from_a_repeatable_action(autojump_clock):
+    async with Cluster(desk("poll"), Ledger) as cluster:
+        await park(cluster)
+        await cluster.agent("ledger").call("credit")
+        assert await go_on(cluster) == "1"
+
+
+async def test_large_answers_leave_space_for_the_agents_own_entries(autojump_clock, monkeypatch):
+    for module in (entries, journal):
+        monkeypatch.setattr(module, "ENTRIES_BYTES_MAX", 100_000)
+    async with Cluster(desk("credit", times=10, size=15_000), Ledger) as cluster:
+        await park(cluster)
+        await cluster.agent("ledger").call("fill", count=900)
+        assert len(receipts(cluster)) == 910
 
 
 @pytest.mark.parametrize("action", ["credit", "credit_durably"])
