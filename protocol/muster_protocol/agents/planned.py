@@ -401,4 +401,5 @@ def problem(planned: Iterable[PlannedAction]) -> str:
         text = f"its turn {label} is parked: {worst.why}"
     elif worst.is_unknown:
         text = f"nobody knows whether its planned {label} was done: {worst.why}"
+    text = " ".join(text.split())  # an error or an argument may have several lines
     return f"{text} (and {len(stuck) - 1} more)" if len(stuck) > 1 else text

@@ -251,7 +251,6 @@ def _state_arguments(parser: Parser) -> None:
 
 def _state(args: argparse.Namespace, context: Context) -> int:
     from muster.agents.commands.stopping import stop_after_s
-    from muster_protocol.agents.planned import FORGET, RETRY
 
     if args.verb == "show":
         view = _steps_view if args.steps else _state_view
@@ -262,9 +261,7 @@ def _state(args: argparse.Namespace, context: Context) -> int:
     if args.verb == "retry" and not args.ids and _is_keyed_class(args.name, context):
         return _retry_class(args.name, context)
     if args.verb in ("retry", "forget"):
-        decision = {"retry": RETRY, "forget": FORGET}[args.verb]
-        ids = args.ids or _failed_ids(context.client.programs.state(args.name))
-        return _call_agent(args, context, decision, {"ids": ids})
+        return _decide(args, context)
     if args.verb in VERBS:
         return VERBS[args.verb](args, context)
     if args.verb == "entries":
@@ -276,6 +273,18 @@ def _state(args: argparse.Namespace, context: Context) -> int:
     result = context.requests.with_timeout(timeout_s).programs_reset(name=args.name)
     context.show(result, render.done)
     return Exit.OK
+
+
+def _decide(args: argparse.Namespace, context: Context) -> int:
+    """Retry or forget planned actions of one agent."""
+    from muster_protocol.agents.planned import FORGET, RETRY
+
+    decision, done = {"retry": (RETRY, "retried"), "forget": (FORGET, "deleted")}[args.verb]
+    ids = args.ids or _failed_ids(context.client.programs.state(args.name))
+    code = _call_agent(args, context, decision, {"ids": ids})
+    if code == Exit.OK and not context.as_json:
+        context.terminal.draw([f"planned actions {done}: {len(set(ids))}"])
+    return code
 
 
 def _is_keyed_class(name: str, context: Context) -> bool:
@@ -351,6 +360,10 @@ def _state_view(result: StateResult) -> list[Block]:
     return lines + _isolation_lines(result)
 
 
+def _one_line(text: str) -> str:
+    return " ".join(text.split())
+
+
 def _call_text(action: str, params: dict[str, Any]) -> str:
     values = (f"{name}={render.beginning(str(value))}" for name, value in params.items())
     return " ".join([action, *values])
@@ -368,7 +381,7 @@ def _failure_lines(agent: str, row: PlannedRow) -> list[Block]:
     elif row.state == "unknown":
         what = f"nobody knows whether {called} was done"
     commands = f"muster state retry {agent} {row.id}, or muster state forget {agent} {row.id}"
-    return [f"{what}: {row.why}", f"  {commands}, which deletes it"]
+    return [f"{what}: {_one_line(row.why)}", f"  {commands}, which deletes it"]
 
 
 STEPS: Final = {"begun": "under way", "unknown": "waits for you", "failed": "failed"}
@@ -385,7 +398,7 @@ def _steps_view(result: StateResult) -> list[Block]:
             "parked" if row.is_parked else STEPS.get(row.state, "planned"),
             f"{row.failures} of {row.tries}" if row.tries else str(row.failures or ""),
             date(row.due) if row.state == "waiting" else "",
-            row.why,
+            _one_line(row.why),
         ]
         for row in result.planned
     ]

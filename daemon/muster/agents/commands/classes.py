@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import contextlib
 import functools
 import itertools
@@ -17,8 +18,6 @@ from muster_protocol.errors import LocalError, MusterError, UsageError
 from muster_protocol.units import format_size, short_size
 
 if TYPE_CHECKING:
-    import argparse
-
     from muster.control.cli.parser import Verbs
     from muster_protocol.control.programs import AgentsResult
     from muster_protocol.control.states import (
@@ -42,7 +41,7 @@ def add_verbs(verbs: Verbs) -> None:
     listing.add_argument(
         "--where",
         metavar="FIELD=VALUE",
-        type=pair,
+        type=_condition,
         action="append",
         default=[],
         help="show the states in which this field has this value; repeat it to match several",
@@ -82,6 +81,14 @@ def add_verbs(verbs: Verbs) -> None:
 def date(wall: float) -> str:
     """A wall time in the local zone."""
     return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(wall))
+
+
+def _condition(text: str) -> tuple[str, str]:
+    """`FIELD=VALUE`. Another operator would be taken for a part of the field or the value."""
+    field, _, value = text.partition("=")
+    if set(field) & set("!<>~") or value.startswith("="):
+        raise argparse.ArgumentTypeError(f"only = is supported, as in status=open, not {text!r}")
+    return pair(text)
 
 
 def _agents(count: int) -> str:

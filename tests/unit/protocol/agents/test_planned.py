@@ -96,6 +96,10 @@ def test_after_a_rollback_only_what_has_run_since_may_have_been_done() -> None:
             [failing(pay(1)), pay(2).unknown("no way")],
             "nobody knows whether its planned Pay n=2 was done: no way (and 1 more)",
         ),
+        (
+            [plan("shop", "Pay", {"n": "a\nb"}, 60.0, ()).parked("429\r\n\tSee the docs\n")],
+            "its planned Pay n=a b has failed, and has no retries left: 429 See the docs",
+        ),
         ([pay(1).failed(ENDED, wall=0.0)], f"its planned Pay n=1 has failed: {ENDED}"),
         (
             [failing(LONG)],

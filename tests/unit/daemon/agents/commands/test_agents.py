@@ -467,6 +467,30 @@ def test_state_shows_what_was_tried_and_takes_decisions(daemon: FakeDaemon, at: 
     assert at("state", "forget", "shop", "1a").stderr == "muster: shop: 1a is under way\n"
 
 
+@pytest.mark.parametrize(("verb", "done"), [("retry", "retried"), ("forget", "deleted")])
+def test_a_decision_is_confirmed(daemon: FakeDaemon, at: Muster, verb: str, done: str) -> None:
+    daemon.answers("programs.call", CallResult())
+    assert at("state", verb, "shop/anna", "1a", "2b", "1a").out == f"planned actions {done}: 2\n"
+    assert json.loads(at("state", verb, "shop/anna", "1a", "--json").out)["refusal"] == ""
+    daemon.answers("programs.call", CallResult(refusal="busy", why="1a is under way"))
+    assert at("state", verb, "shop/anna", "1a").out == ""
+
+
+@pytest.mark.parametrize("condition", ["status!=closed", "n>=1", "n<=1", "n>1", "n==1", "a~=b"])
+def test_a_query_says_that_it_compares_only_for_equality(at: Muster, condition: str) -> None:
+    done = at("state", "list", "shop", "--where", condition)
+    assert done.code == 2
+    assert "only = is supported" in done.stderr
+
+
+def test_an_error_of_several_lines_is_shown_in_one(daemon: FakeDaemon, at: Muster) -> None:
+    row = PlannedRow(id="1a", action="pay", params={}, state="failed", due=0.0, why="no\n  way")
+    answer = StateResult(name="shop", state={}, wall=0.0, size=9, size_max=99, planned=[row])
+    daemon.answers("programs.state", answer)
+    assert "no way" in at("state", "show", "shop").out
+    assert "no way" in at("state", "show", "shop", "--steps").out
+
+
 def test_retry_of_a_class_leaves_out_what_may_have_run(daemon: FakeDaemon, at: Muster) -> None:
     keyed = Program(task=Task(agent=AgentCode(module="shop", keyed=True)))
     row = ProgramRow(name="shop", state="running", copies=[], program=keyed)
