@@ -226,6 +226,10 @@ def _import(args: argparse.Namespace, context: Context) -> int:
         except UsageError as error:
             raise UsageError(f"{error}; earlier lines may have been imported") from error
     context.show(result, lambda _: [f"imported {_agents(result.imported)}"])
+    if not (result.imported or result.skipped):
+        source = "the standard input" if is_piped else args.file
+        context.terminal.note(f"warning: {source} has no agents: check that its export succeeded")
+        return Exit.OK
     if result.warning:
         fix = "import those of them that this file lacks, too"
         context.terminal.note(f"warning: {result.warning}, and were given up: {fix}")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -18,7 +19,7 @@ from muster.store.disk.backup_index import BackupIndex
 from muster.store.disk.backups import Backup, read_backup
 from muster_protocol.agents.export_lines import to_line
 from muster_protocol.agents.stored_agents import StoredAgent, described, stored_agents
-from muster_protocol.errors import LocalError
+from muster_protocol.errors import LocalError, UsageError
 from muster_protocol.programs.agent_names import full_name
 from muster_protocol.programs.stored_tasks import STORED_TASKS
 from muster_protocol.store.deletions import TASKS
@@ -30,7 +31,9 @@ if TYPE_CHECKING:
 
 def export(args: argparse.Namespace, context: Context) -> int:
     """Returns the exit code. Errors: MusterError, OSError."""
-    name = args.name
+    name, has_key, key = args.name.partition("/")
+    if has_key:
+        raise UsageError(f"give the class and the key apart: {_command(args, name, key)}")
     path, store, lacks = _opened(Path(args.backup))
     index = BackupIndex(store)
     records = state_of(index.records())
@@ -51,7 +54,10 @@ def export(args: argparse.Namespace, context: Context) -> int:
                 *stored_agents(index.scan, full_name(programs[name], f"{name}/{key}", {}), task)
             ]
             if not any(each.is_incomplete or each.exported() for each in found):
-                raise NotFound(f"{path} has no agent {name}/{key}", older)
+                hint = older
+                if key.startswith(f"{name}/"):  # a key may have slashes, so it is looked up first
+                    hint = f"--key takes no class: {_command(args, name, key[len(name) + 1 :])}"
+                raise NotFound(f"{path} has no agent {name}/{key}", hint)
             agents += found
     elif task is not None and STORED_TASKS.decode(task.value).kind != "import":
         raise Conflict(f"{path} was taken during a reset or rollback of {name}", older)
@@ -61,6 +67,12 @@ def export(args: argparse.Namespace, context: Context) -> int:
     if lacks:
         context.terminal.note(f"this backup lacks agents: {lacks}")
     return print_export(_lines(agents, others), context)
+
+
+def _command(args: argparse.Namespace, name: str, key: str) -> str:
+    """The command that exports this agent."""
+    argv = ("muster", "state", "export", name, "--backup", args.backup, "--key", key or "KEY")
+    return shlex.join(argv)
 
 
 def _opened(path: Path) -> tuple[Path, Backup, str]:

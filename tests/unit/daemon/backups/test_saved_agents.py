@@ -31,10 +31,11 @@ def store_with(*puts):
     return registry.capture()
 
 
-def export(path, state, name):
+def export(path, state, *arguments):
     header = BackupFileHeader(1, "0" * 32, "", "", "", 0.0, state.revision, 0, 1)
     write_backup(path, header, state.slices(), replace=True)
-    argv = (Path(sys.executable).with_name("muster"), "state", "export", name, "--backup", path)
+    argv = (Path(sys.executable).with_name("muster"), "state", "export", "--backup", path)
+    argv += arguments
     return subprocess.run(argv, capture_output=True, text=True, check=False, timeout=120)
 
 
@@ -51,3 +52,10 @@ def test_a_backup_from_the_middle_of_a_reset_is_refused(tmp_path):
     done = export(tmp_path / "store", state, "chat")
     assert (done.returncode, done.stdout) == (8, "")
     assert "older backup" in done.stderr
+
+
+@pytest.mark.parametrize(("arguments", "code"), [(["chat/a"], 2), (["chat", "--key", "chat/a"], 5)])
+def test_a_key_with_its_class_gets_the_right_command(tmp_path, arguments, code):
+    done = export(tmp_path / "store", store_with(), *arguments)
+    assert (done.returncode, done.stdout) == (code, "")
+    assert f"muster state export chat --backup {tmp_path / 'store'} --key a" in done.stderr
