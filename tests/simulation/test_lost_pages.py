@@ -5,11 +5,13 @@ import trio
 
 from muster.agents.handlers import stored_tasks
 from muster.agents.handlers.states import StateHandlers
+from muster.agents.stored import staging, tasks
 from muster.backups.handlers.backups import BackupHandlers
 from muster.base.world import SeededEntropy
 from muster.store.disaster_recovery import read_voter, recover
 from muster.store.disk.page_files import PagesDamaged
 from muster_protocol.agents.state import IMPORTING, SAVED_STATES, SavedState
+from muster_protocol.agents.stored_agents import stored_agents
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.control.states import AgentPiece, ClassParams, ImportParams
 from muster_protocol.control.store import BackupParams
@@ -17,6 +19,7 @@ from muster_protocol.errors import DiskFull, Refused
 from muster_protocol.programs import records as r
 from muster_protocol.programs.agent_names import called_name
 from muster_protocol.store import commands as c
+from muster_protocol.store.deletions import TASKS
 from muster_protocol.store.registry import Registry
 from testkit.control import ME, audit_of, store_requests_of
 from testkit.node_cluster import registry_of
@@ -253,27 +256,97 @@ async def test_an_import_whose_staged_entries_are_lost_is_refused(autojump_clock
 
 
 async def test_an_agent_stays_incomplete_if_its_import_loses_a_page(autojump_clock, monkeypatch):
-    async def leave_to_the_leader(*_):
-        return False
-
-    monkeypatch.setattr("muster.agents.stored.transfer.shard_of", lambda _: "1")
-    monkeypatch.setattr("muster.agents.stored.transfer.finish_import", leave_to_the_leader)
     async with chat_cluster(1) as (chat, only):
-        await prepare(chat, only)
-        chat.acknowledged["staged"] = {"entry-20"}
-        entries = {f"{n:02}": f"entry-{n:02}".encode() * 3 for n in range(40)}
-        revisions = {}
-        for piece in (AgentPiece(key="new", entries=entries), AgentPiece(key="new", saved=SAVED)):
-            params = ImportParams(name="chat", pieces=[piece], continues=revisions)
-            revisions = (await handlers(only).states_import(params, ME)).revisions
-        for agent in AGENTS:  # displaces the staged pages from memory
-            await chat.check(only, agent)
-        await voter_of(only).snapshots.covering(voter_of(only).applied_index)
+        await begin_large_import(chat, only, monkeypatch)
         damage(only, chat, "staged")
         with pytest.raises(Refused, match="new data of chat/new are damaged"):
             await stored_tasks._finish(only.running.ports, "chat", within_s=60.0)
         assert await stored_tasks._finish(only.running.ports, "chat", within_s=60.0)
         state = (await chat.do(only, c.Get(r.STATES + "chat/1/new"))).entry
+        assert SAVED_STATES.decode(state.value).code == IMPORTING
+
+
+async def test_backups_stay_incomplete_until_the_agents_are_repaired(autojump_clock):
+    async with chat_cluster(1) as (chat, only):
+        await prepare(chat, only)
+        damage(only, chat, VICTIM)
+        _, lacks = await backup(only, salvage=True)
+        spans = await voter_of(only).pager.salvage.lost_spans()
+        await chat.do(only, c.Abandon((), tuple(spans)))
+        restored, still_lacks = await backup(only)
+        assert still_lacks == lacks
+        for agent in lost_in(restored, chat):
+            await chat.do(only, c.Put(r.STATES + agent, SAVED))
+        assert not (await backup(only))[1]
+
+
+async def begin_large_import(chat, sim, monkeypatch):
+    """Leave the task that moves the entries of chat/new. One of them has the value "entry-20"."""
+
+    async def leave_to_the_leader(*_):
+        return False
+
+    monkeypatch.setattr("muster.agents.stored.transfer.shard_of", lambda _: "1")
+    monkeypatch.setattr("muster.agents.stored.transfer.finish_import", leave_to_the_leader)
+    await prepare(chat, sim)
+    chat.acknowledged["staged"] = {"entry-20"}
+    entries = {f"{n:02}": f"entry-{n:02}".encode() * 3 for n in range(40)}
+    revisions = {}
+    for piece in (AgentPiece(key="new", entries=entries), AgentPiece(key="new", saved=SAVED)):
+        params = ImportParams(name="chat", pieces=[piece], continues=revisions)
+        revisions = (await handlers(sim).states_import(params, ME)).revisions
+    for agent in AGENTS:  # displaces the staged pages from memory
+        await chat.check(sim, agent)
+    await voter_of(sim).snapshots.covering(voter_of(sim).applied_index)
+
+
+@pytest.mark.parametrize("copy", ["backup", "recovery"])
+async def test_a_copy_names_the_agent_whose_import_has_lost_a_page(
+    autojump_clock, monkeypatch, copy
+):
+    async with chat_cluster(1) as (chat, only):
+        await begin_large_import(chat, only, monkeypatch)
+        assert not (await backup(only))[1]
+        if copy == "backup":
+            damage(only, chat, "staged")
+            state, lacks = await backup(only, salvage=True)
+            assert "chat/new" in lacks
+        else:
+            await chat.cluster.stop(only)
+            damage(only, chat, "staged")
+            stored = read_voter(only.host.disk.mount(), salvages=True)
+            state = stored.registry
+            assert "chat/1/new" in stored.loss.agents
+        task = state.entry(TASKS + "chat")
+        (agent,) = stored_agents(state.capture().pages.scan, "chat/1/new", task)
+        assert agent.is_incomplete
+
+
+@pytest.mark.parametrize("steps", [0, 2], ids=["old entries", "moved entries"])
+async def test_an_import_fails_if_its_agent_loses_entries_meanwhile(
+    autojump_clock, monkeypatch, steps
+):
+    async def lose_entries(store, name):
+        if task := await store.read(TASKS + name):
+            for _ in range(steps):
+                await staging.move_some(store, task, VICTIM)
+            first = r.entries_of(VICTIM)
+            lost = min(chat.acknowledged[VICTIM]) if steps == 0 else first + "a"
+            await chat.do(only, c.Abandon((), ((first, lost + "\0"),)))
+        return await tasks.finish_import(store, name)
+
+    monkeypatch.setattr("muster.agents.stored.transfer.shard_of", lambda _: "1")
+    monkeypatch.setattr("muster.agents.stored.transfer.finish_import", lose_entries)
+    async with chat_cluster(1) as (chat, only):
+        await prepare(chat, only)
+        first = AgentPiece(key=VICTIM[-2:], entries={"a": b"1", "b": b"2"})
+        params = ImportParams(name="chat", pieces=[first], replace=True)
+        revisions = (await handlers(only).states_import(params, ME)).revisions
+        last = AgentPiece(key=VICTIM[-2:], saved=SAVED)
+        params = ImportParams(name="chat", pieces=[last], replace=True, continues=revisions)
+        with pytest.raises(Refused, match="repeat the import"):
+            await handlers(only).states_import(params, ME)
+        state = (await chat.do(only, c.Get(r.STATES + VICTIM))).entry
         assert SAVED_STATES.decode(state.value).code == IMPORTING
 
 

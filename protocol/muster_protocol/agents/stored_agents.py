@@ -10,13 +10,17 @@ from muster_protocol.agents.entries import PURGE_MARKER
 from muster_protocol.agents.export_lines import ExportedAgent
 from muster_protocol.agents.staged import BLANK, head_of, staged_entries_of
 from muster_protocol.agents.state import IMPORTING, SAVED_STATES
+from muster_protocol.base import features
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.programs.agent_names import called_name, key_of
-from muster_protocol.programs.records import ENTRIES, STATES, entries_of
+from muster_protocol.programs.records import ENTRIES, PROGRAMS, STATES, entries_of
 from muster_protocol.programs.stored_tasks import STORED_TASKS
 from muster_protocol.store.commands import KeyValue
+from muster_protocol.store.deletions import TASKS
 from muster_protocol.store.losses import Loss
+from muster_protocol.store.slices import Captured
 from muster_protocol.store.tables import end_of
+from muster_protocol.store.usage import summary_of
 
 Scan = Callable[[str, str], Iterator[KeyValue]]
 """The entries from one key up to, but without, another one, in order. It may block."""
@@ -59,6 +63,27 @@ def described_keys(keys: list[str]) -> str:
         return f"the record {key[1:]}" if key.startswith("\0") else f"the key {key!r}"
 
     return ", ".join(map(name, keys))
+
+
+def incomplete_agents(state: Captured) -> Iterator[str]:
+    """The full names of the agents that have lost data, and wait for an import or a reset. It reads
+    only the states of programs that may have any. Blocks. Errors: StorageError."""
+    # Before that version, a blank agent may be one whose import is under way.
+    has_tasks = features.SALVAGE.in_cluster(state.version)
+    for name in state.usage.states:
+        if not state.usage.has_saved(name, IMPORTING) or PROGRAMS + name not in state.entries:
+            continue
+        stored = state.entries.get(TASKS + name)
+        task = STORED_TASKS.decode(stored.value) if stored else None
+        if task and task.kind == "reset":
+            continue
+        own = STATES + name
+        for first, end in ((own, own + "\0"), (own + "/", end_of(own + "/"))):
+            for entry in state.pages.scan(first, end):
+                summary = summary_of(entry)
+                is_under_way = not has_tasks or (task and task.agent == summary.agent)
+                if summary.code == IMPORTING and not (entry.value == BLANK and is_under_way):
+                    yield summary.agent
 
 
 def stored_agents(scan: Scan, name: str, task: KeyValue | None) -> Iterator[StoredAgent]:

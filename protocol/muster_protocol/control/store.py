@@ -494,7 +494,7 @@ class BackupHeader(Result, frozen=True, kw_only=True):
 
 class BackupItem(Result, frozen=True, kw_only=True):
     """The stream sends the header, then slices of the state, then their number. Without that number
-    the backup is incomplete. With it, `lacks` names the agents that `salvage` has cost."""
+    the backup is incomplete. With it, `lacks` names the agents whose data are damaged."""
 
     header: BackupHeader | None = None
     slice: bytes = b""

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import collections
 import itertools
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 import msgspec
@@ -48,6 +48,14 @@ class Loss(msgspec.Struct, frozen=True, array_like=True):
         return Loss(self.agents[:NAMES_MAX], dict(others))
 
 
+class _Task(msgspec.Struct, frozen=True):
+    """The one field of a `StoredTask` that the store reads. Only an import has it."""
+
+    agent: str = ""
+
+
+_TASKS: Final[Decoder[_Task]] = Decoder(_Task)
+_NO_STATE: Final = encode(b"")
 LOSSES: Final[Decoder[Loss]] = Decoder(Loss)
 _FIELDS: Final[Decoder[list[msgspec.Raw]]] = Decoder(list[msgspec.Raw])
 
@@ -131,12 +139,23 @@ class SpanDeletion:
 
 
 def marked(state: KeyValue | None) -> bytes:
-    """The saved state with which an agent refuses calls. It keeps what it has."""
+    """The saved state with which an agent refuses calls. It keeps what it has. It is never blank,
+    so an import that is moving the agent's entries ends, and does not hide the loss."""
     try:
-        epoch, _, *rest = _FIELDS.decode(state.value if state else b"")
+        epoch, _, fields, *rest = _FIELDS.decode(state.value if state else b"")
     except (RemoteError, ValueError):
         return encode([0, INCOMPLETE, encode({})])
-    return encode([epoch, INCOMPLETE, *rest])
+    return encode([epoch, INCOMPLETE, encode({}) if bytes(fields) == _NO_STATE else fields, *rest])
+
+
+def with_imports(loss: Loss, tasks: Iterable[KeyValue], spans: Sequence[Span]) -> Loss:
+    """Add the agents whose new entries these stored tasks would move out of the spans."""
+    agents = set(loss.agents)
+    for agent in filter(None, (_TASKS.decode(task.value).agent for task in tasks)):
+        own_first, own_end = _all(f"{ENTRIES}/{agent}\0")
+        if any(first < own_end and own_first < end for first, end in spans):
+            agents.add(agent)
+    return Loss(sorted(agents), loss.others)
 
 
 def _by_program(agents: list[str]) -> collections.Counter[str]:

@@ -19,7 +19,8 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from muster_protocol.store import commands as c
-from muster_protocol.store.losses import Loss
+from muster_protocol.store.deletions import TASKS
+from muster_protocol.store.losses import Loss, with_imports
 from muster_protocol.store.pages import PAGED, Span
 from muster_protocol.store.registry import Registry
 from muster_protocol.store.tables import end_of
@@ -74,7 +75,8 @@ class Replay(Registry):
         }.difference(self._loss.agents)
         counts = collections.Counter(agent.partition("/")[0] for agent in returned)
         others = collections.Counter(self._loss.others) - counts
-        return Loss(sorted([*self._loss.agents, *returned]), dict(others))
+        loss = Loss([*self._loss.agents, *returned], dict(others))
+        return with_imports(loss, self.entries(TASKS.removesuffix("/")), self._spans)
 
     @property
     def uncertain(self) -> list[str]:

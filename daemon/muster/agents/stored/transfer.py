@@ -264,6 +264,11 @@ class _Writer:
         revision = await self._commit(Transaction((*self._guards, is_staged), changes))
         self._guards = (has_revision(is_unchanged.key, revision), self._guards[1])
         await finish_import(self._store, self._name)
+        state = await self._store.read(STATES + agent)
+        is_incomplete = state is not None and SAVED_STATES.decode(state.value).code == IMPORTING
+        if is_incomplete and await self._store.read(TASKS + self._name) is None:
+            reason = f"{called_name(agent)} has lost a damaged page meanwhile: repeat the import"
+            raise Refused("conflict", reason)
 
     async def _check_space(self, agent: str, size: int, *, beside: int | None = None) -> None:
         """Refuse an agent of this size before the existing one is deleted. `beside`: the bytes that

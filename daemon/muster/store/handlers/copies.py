@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from muster.store.handlers.stored_records import REQUEST_TIMEOUT_S, StoredRecords, consistency_of
 from muster.store.replica import UNCOMMITTED_OPEN_BYTES
 from muster_protocol.errors import Refused, StorageError
-from muster_protocol.store.losses import Loss
+from muster_protocol.store.deletions import TASKS
+from muster_protocol.store.losses import Loss, with_imports
 from muster_protocol.store.pages import Span, spans_of
 from muster_protocol.store.registry import Registry
 
@@ -71,6 +72,7 @@ def _without(captured: Captured, spans: list[Span]) -> tuple[Captured, Loss]:
     state = Registry.of(captured)
     state.paged.open_bytes_max = UNCOMMITTED_OPEN_BYTES
     loss = state.paged.loading(lambda: state.drop_spans(spans))
+    loss = with_imports(loss, state.entries(TASKS.removesuffix("/")), spans)
     state.mark_incomplete(loss.agents)
     state.record_loss(loss, state.written_wall)
     return state.capture(), loss

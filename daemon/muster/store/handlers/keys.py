@@ -26,7 +26,7 @@ from muster.store.handlers.stored_records import (
 )
 from muster.store.proposals import ChangeOutcome, PendingChange, Resume
 from muster.version import __version__
-from muster_protocol.agents.stored_agents import described
+from muster_protocol.agents.stored_agents import described, incomplete_agents
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.base.wire.raft import Configuration
 from muster_protocol.control import methods as m
@@ -36,6 +36,7 @@ from muster_protocol.limits import VALUE_BYTES_MAX
 from muster_protocol.programs.records import LAST
 from muster_protocol.store import commands
 from muster_protocol.store.history import Compacted, Page, WatchKeys
+from muster_protocol.store.losses import Loss
 from muster_protocol.store.slices import Captured
 
 
@@ -200,10 +201,13 @@ class StoreHandlers(Handlers[StoreAccess]):
             slices = captured.slices()
             count = 0
             yield p.BackupItem(header=self._backup_header(captured, voter.committed_configuration))
+            # Agents that were marked earlier count, too, or `--keep` would delete their last copy.
+            agents = await voter.pager.stored.run_for_client(lambda: {*incomplete_agents(captured)})
             while part := await voter.pager.stored.run_for_client(lambda: next(slices, b"")):
                 count += 1
                 yield p.BackupItem(slice=part)
-        yield p.BackupItem(slices=count, lacks=described(loss) if loss else "")
+        lacking = Loss(sorted(agents.union(loss.agents)), loss.others)
+        yield p.BackupItem(slices=count, lacks=described(lacking) if lacking else "")
 
     def _backup_header(self, captured: Captured, electorate: Configuration) -> p.BackupHeader:
         return p.BackupHeader(
