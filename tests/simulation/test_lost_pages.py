@@ -6,6 +6,7 @@ import trio
 from muster.agents.handlers import stored_tasks
 from muster.agents.handlers.states import StateHandlers
 from muster.agents.stored import staging, tasks
+from muster.agents.stored.access import AgentStore
 from muster.backups.handlers.backups import BackupHandlers
 from muster.base.world import SeededEntropy
 from muster.store.disaster_recovery import read_voter, recover
@@ -278,6 +279,20 @@ async def test_backups_stay_incomplete_until_the_agents_are_repaired(autojump_cl
         for agent in lost_in(restored, chat):
             await chat.do(only, c.Put(r.STATES + agent, SAVED))
         assert not (await backup(only))[1]
+
+
+async def test_a_rollback_does_not_let_a_damaged_agent_run_again(autojump_clock):
+    earlier = r.Program(task=r.Task(agent=r.AgentCode(module="solo")))
+    entry = r.entries_of("solo") + "a"
+    async with chat_cluster(1) as (chat, only):
+        await chat.do(only, c.Put(r.PROGRAMS + "solo", encode(earlier)))
+        for key in (r.STATES + "solo", r.BEFORE + "solo", entry):
+            await chat.do(only, c.Put(key, SAVED))
+        store = AgentStore(lambda operation: chat.do(only, operation))
+        assert await tasks.earlier_states(store, "solo", earlier)
+        await chat.do(only, c.Abandon((), ((entry, entry + "\0"),)))
+        assert "solo" in (await backup(only))[1]
+        assert await tasks.earlier_states(store, "solo", earlier) == []
 
 
 async def begin_large_import(chat, sim, monkeypatch):

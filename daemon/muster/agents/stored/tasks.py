@@ -20,7 +20,7 @@ from muster.agents.stored.access import AgentStore, has_revision
 from muster.agents.stored.code import unused_code
 from muster_protocol.agents.expiry import IDLE
 from muster_protocol.agents.planned import rolled_back
-from muster_protocol.agents.state import SAVED_STATES
+from muster_protocol.agents.state import IMPORTING, SAVED_STATES
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.errors import Refused
 from muster_protocol.programs import records as r
@@ -209,7 +209,8 @@ async def earlier_states(
         current = await store.read(r.STATES + agent)
         newest = SAVED_STATES.decode(current.value) if current is not None else None
         # If the new version has never saved a state, the present one is still the earlier one.
-        if newest is not None and newest.code != code:
+        # A damaged agent keeps its mark, because the earlier state does not bring back its entries.
+        if newest is not None and newest.code not in (code, IMPORTING):
             state = rolled_back(called_name(agent), SAVED_STATES.decode(backup.value), newest)
             states.append((agent, encode(state)))
     return states
