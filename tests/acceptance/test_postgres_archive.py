@@ -130,9 +130,9 @@ def test_a_dropped_table_returns_after_failovers_of_which_one_met_an_outage(arch
     shared_lab.report(f"{size} are restored in {time.time() - began:.0f} s: {output}")
     commits = database.ledger.since(began).of(ADDRESS)
     shared_lab.report(f"meanwhile, in another database: {commits.summary()}")
+    assert archived.sql(CHECKSUM, "sales_then") == checksum
     assert commits.acknowledged()
     assert not commits.failed()
-    assert archived.sql(CHECKSUM, "sales_then") == checksum
     archived.sql("DROP DATABASE sales_then")
     cluster.run("muster postgres archive db")
     assert len(archived.restorable()) == 1

@@ -16,6 +16,7 @@ import os
 import re
 import shlex
 import shutil
+import signal
 import subprocess
 import sys
 import time
@@ -38,6 +39,10 @@ from muster_protocol.programs.postgres import restores as r
 from muster_protocol.units import format_size
 
 PROGRESS_INTERVAL_S: Final = 1.0
+
+PAUSE_FACTOR: Final = 4
+PAUSE_MAX_S: Final = 10.0
+"""While commits take 10 ms, the load loses a twentieth of its speed. At 250 ms, it loses half."""
 
 RESERVE_BYTES: Final = 2**30
 """A restore ends before it leaves the live server less than this, or a twentieth of the disk."""
@@ -304,8 +309,22 @@ class _Restore:
             self._shown_at = -math.inf
             while any(each.poll() is None for each in processes):
                 self._show(name, lambda: f"{format_size(done())} of about {format_size(total)}")
-                time.sleep(PROGRESS_INTERVAL_S / 5)  # the programs report no progress themselves
+                with contextlib.suppress(subprocess.TimeoutExpired):
+                    processes[-1].wait(PROGRESS_INTERVAL_S)
+                if len(processes) > 1:
+                    self._yield_to_commits(processes[0])
         return [each.returncode for each in processes], log.read_text(errors="replace")
+
+    def _yield_to_commits(self, dump: subprocess.Popen[bytes]) -> None:
+        """Other databases' commits wait behind the WAL of the load. So the dump pauses until the
+        standby has that, and then the longer, the slower this commit was."""
+        dump.send_signal(signal.SIGSTOP)
+        began = time.monotonic()
+        self._sql("SELECT pg_logical_emit_message(true, 'muster', '')")
+        time.sleep(
+            min(PAUSE_FACTOR * (time.monotonic() - began), PAUSE_MAX_S)
+        )  # the disks catch up
+        dump.send_signal(signal.SIGCONT)
 
     def _show(self, step: str, detail: Callable[[], str]) -> None:
         if time.monotonic() >= self._shown_at + PROGRESS_INTERVAL_S:
