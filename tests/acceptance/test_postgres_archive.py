@@ -195,7 +195,10 @@ def test_a_repository_that_is_away_for_ten_minutes_stops_no_commit(archived, sha
     with archived.bucket.down():
         delay_s = archived.await_problem("cannot use its repository", began)
         shared_lab.report(f"a repository that is away: a problem after {delay_s:.0f} s")
-        last = archived.restorable()[-1]["until"]
+        left_s = began + PROBLEM_WITHIN_S - time.time()  # a standby may have noticed it first
+        last = until(
+            lambda: archived.restorable()[-1]["until"], "the times reach until now", left_s
+        )
         assert last < began
         segments = 0
         while time.time() < began + 600 or segments < 80:

@@ -190,6 +190,8 @@ class Archiver:
         return Role(int(head.segment[:8], 16), is_on, is_stuck), head if is_on else None
 
     def _check(self, state: Archiving, tool: PgBackRest, role: Role, head: c.Head | None) -> None:
+        if role.is_stuck and state.coverage.chains:  # the survey may take long to fail
+            state.on_spans(self._spans(state.coverage, tool, is_current=False))
         try:
             coverage = self._survey(state, tool, role, head)
         except (LocalError, OSError):
