@@ -1,4 +1,4 @@
-"""Backups, exports, imports, restores and a joining voter, with much data of agents (root).
+"""Backups, exports, restores and a joining voter (root).
 
 Run by `make bench NAME=bulk`, as root. Each conversation has 100 entries. The cases:
 

@@ -1,4 +1,4 @@
-"""A query for 200 of 60,000 states, beside the export with which release 0.6.0 found them.
+"""A query for 200 of 60,000 states, beside the export of 0.6.0.
 
 Run by `make bench NAME=queries` (some minutes). Two clusters with the same agents take turns. Both
 commands print to a pipe. While the query runs, a caller saves a state as fast as it can, and the

@@ -1,4 +1,4 @@
-"""Saved steps a second, beside DBOS on PostgreSQL with a synchronous standby (root).
+"""Saved steps a second, beside DBOS with a standby (root).
 
 Run by `make bench NAME=steps`. The sides take turns. muster has three voters, and DBOS two servers,
 so both sync each commit on two disks. DBOS runs its workflows in the caller's process.

@@ -217,7 +217,7 @@ RESET_TIMEOUT_S = 30.0
 """Besides the time in which the agent stops. The cluster needs 12 s if its host is dead."""
 
 
-def _state_arguments(parser: Parser) -> None:
+def state_arguments(parser: Parser) -> None:
     verbs = Verbs(parser)
     show = verbs.add("show", "show the saved state of an agent")
     show.add_argument("name", metavar="NAME", help=AN_AGENT)
@@ -249,7 +249,7 @@ def _state_arguments(parser: Parser) -> None:
     reset.add_argument("--yes", action="store_true", help="do not ask for confirmation")
 
 
-def _state(args: argparse.Namespace, context: Context) -> int:
+def run_state(args: argparse.Namespace, context: Context) -> int:
     from muster.agents.commands.stopping import stop_after_s
 
     if args.verb == "show":
@@ -438,4 +438,3 @@ def _isolation_lines(result: StateResult) -> list[Block]:
 
 
 CALL = Command(_call, CALL_EXAMPLES, _call_arguments)
-STATE = Command(_state, STATE_EXAMPLES, _state_arguments)

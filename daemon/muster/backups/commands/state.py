@@ -16,7 +16,7 @@ def _run(args: argparse.Namespace, context: Context) -> int:
         from muster.backups.commands.saved_agents import export
 
         return export(args, context)
-    return agents.STATE.run(args, context)
+    return agents.run_state(args, context)
 
 
-STATE = Command(_run, agents.STATE.examples, agents.STATE.arguments)
+STATE = Command(_run, agents.STATE_EXAMPLES, agents.state_arguments)

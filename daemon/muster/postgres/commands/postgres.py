@@ -9,7 +9,6 @@ from muster.control.cli.parser import Parser, Verbs, count, seconds
 from muster.health.commands.moments import moment
 from muster.scheduler.commands.option_values import names, port_number
 from muster_protocol.errors import UsageError
-from muster_protocol.programs.postgres.archives import DAY_S, KEEP_DAYS_MAX
 
 if TYPE_CHECKING:
     import argparse
@@ -29,6 +28,9 @@ HELP = """
 A database is a program: muster logs, restart, stop, rm and export work with its name, and muster
 backup contains it. For a guide, see docs/programs/postgresql.md.
 """
+
+PERIOD_MAX_S = 3_650 * 86_400
+"""This is `archives.KEEP_DAYS_MAX`, whose module the help need not load."""
 
 KEYS = "The keys of a bucket come from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY."
 
@@ -150,7 +152,7 @@ def _archive_arguments(parser: Parser) -> None:
 
 
 def _period(text: str) -> float:
-    return seconds(text, longest_s=KEEP_DAYS_MAX * DAY_S)
+    return seconds(text, longest_s=PERIOD_MAX_S)
 
 
 def _restore_arguments(parser: Parser) -> None:
