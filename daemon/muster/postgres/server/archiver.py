@@ -237,7 +237,7 @@ class Archiver:
         chains = [*c.chains_of(self._others, c.born_of(own.backups)), *own.chains]
         closed = (replace(each, is_open=each.is_open and is_current) for each in chains)
         try:
-            return [c.span_of(each, tool.last_commit) for each in closed]
+            return c.spans_of(list(closed), tool.last_commit)
         except (LocalError, OSError) as error:
             self._log_once(f"the restorable times are unknown: {error}")
             return None

@@ -35,7 +35,7 @@ def plan_restore(
     is_live = stanzas[-1:] == [tool.stanza] and has_files_of_primary(place) and read_head(place)[1]
     chains = c.chains_of(inventories)
     try:
-        return c.plan(chains, request.at, tool.last_commit, is_complete=not is_live), stanzas
+        return c.plan(chains, request.at, tool.last_commit), stanzas
     except c.NotRestorable:
         if not is_live:
             raise

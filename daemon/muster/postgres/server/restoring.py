@@ -226,7 +226,7 @@ class _Restore:
             high, low = divmod(c.stop_position(plan, partial(tool.commits_in, plan.chain)), 2**32)
             recovery["recovery_target_lsn"] = f"{high:X}/{low:X}"
             recovery |= {"recovery_target_inclusive": "off", "recovery_target_action": "promote"}
-        total = plan.last - c.number_of(backup.first) + 1
+        total = plan.chain.last - c.number_of(backup.first) + 1
 
         def detail() -> str:
             return f"{len(list(position.glob('?' * 24)))} of at most {total} segments"

@@ -228,27 +228,29 @@ def expired(
     return [each.stanza for each in others if each.backups and is_over(each)]
 
 
-def span_of(chain: Chain, last_commit: LastCommit) -> Span:
-    """In whole seconds, so that each printed time can be typed again."""
-    since = chain.backups[0].ended
-    if chain.is_open:
-        return Span(since, None)
-    return Span(since, max(since, math.floor(min(last_commit(chain), chain.limit))))
+def spans_of(chains: Sequence[Chain], last_commit: LastCommit) -> list[Span]:
+    """In whole seconds, so that each printed time can be typed again. A backup without a later
+    commit restores no known time, because pgBackRest notes its end only to the second."""
+    spans = []
+    for chain in chains:
+        since = chain.backups[0].ended
+        until = None if chain.is_open else math.floor(min(last_commit(chain), chain.limit))
+        if until is None or until >= since:
+            spans.append(Span(since, until))
+    return spans
 
 
 class Plan(Struct, frozen=True):
-    """A restore as of `wall`, which needs no segment after `last`. Unless it `has_target`, it
-    replays all of those."""
+    """A restore as of `wall`. Unless it `has_target`, it replays the whole chain."""
 
     chain: Chain
     backup: Backup
     wall: float
-    last: int
     has_target: bool = False
 
     @property
     def last_segment(self) -> str:
-        return self.chain.inventory.history.name_of(self.last)
+        return self.chain.inventory.history.name_of(self.chain.last)
 
 
 class NotRestorable(LocalError):
@@ -279,22 +281,16 @@ def heads(inventories: Sequence[Inventory], last_commit: LastCommit) -> list[Inv
     return [each for each in begun if not is_succeeded(each)]
 
 
-def plan(
-    chains: Sequence[Chain], at: float | None, last_commit: LastCommit, *, is_complete: bool = True
-) -> Plan:
-    """`chains`: the oldest first, and none of them open. `at`: None for the newest state.
-    `is_complete`: no primary has newer WAL, so the end of a backup needs no later commit. Errors:
+def plan(chains: Sequence[Chain], at: float | None, last_commit: LastCommit) -> Plan:
+    """`chains`: the oldest first, and none of them open. `at`: None for the newest state. Errors:
     NotRestorable."""
     for chain in reversed(chains):
         if at is None:
-            return Plan(chain, chain.backups[-1], end_of([chain], last_commit), chain.last)
-        if not (earlier := [each for each in chain.backups if each.ended <= at <= chain.limit]):
-            continue
-        if at <= last_commit(chain):
-            return Plan(chain, earlier[-1], at, chain.last, has_target=at < last_commit(chain))
-        if is_complete and at == earlier[-1].ended:
-            return Plan(chain, earlier[-1], at, number_of(earlier[-1].last))
-    raise NotRestorable([span_of(chain, last_commit) for chain in chains])
+            return Plan(chain, chain.backups[-1], end_of([chain], last_commit))
+        earlier = [each for each in chain.backups if each.ended <= at <= chain.limit]
+        if earlier and at <= last_commit(chain):
+            return Plan(chain, earlier[-1], at, has_target=at < last_commit(chain))
+    raise NotRestorable(spans_of(chains, last_commit))
 
 
 Commits = Sequence[tuple[int, float]]

@@ -74,14 +74,12 @@ def test_exactly_the_times_that_are_shown_can_be_restored(seed):
     planned = 0
     for life in map(Life, range(seed, seed + 100)):
         chains = c.cover(life.inventory).chains
-        spans = [c.span_of(each, life.last_commit) for each in chains]
+        spans = c.spans_of(chains, life.last_commit)
         reaches = {x.ended: y for x in life.inventory.backups if (y := life.replayable(x))}
         for at in range(2490, 2920, 3):
             is_shown = any(each.since <= at <= each.until for each in spans)
             if any(ended <= at <= commits[-1][1] for ended, commits in reaches.items()):
                 assert is_shown
-            if not is_shown and at in {each.ended for each in life.inventory.backups}:
-                continue  # it may need no WAL beyond that backup's
             if not is_shown:
                 with pytest.raises(c.NotRestorable):
                     c.plan(chains, at, life.last_commit)
@@ -89,7 +87,7 @@ def test_exactly_the_times_that_are_shown_can_be_restored(seed):
             plan = c.plan(chains, at, life.last_commit)
             commits = life.replayable(plan.backup)
             assert plan.backup.ended <= at
-            end = (plan.last + 1) * SIZE
+            end = (plan.chain.last + 1) * SIZE
             stop = c.stop_position(plan, life.commits.get) if plan.has_target else end
             wanted = [each for each in commits if each[1] <= at]
             assert [each for each in commits if each[0] < stop] == wanted
@@ -161,17 +159,19 @@ def test_a_copy_never_restores_what_its_original_has_written_since():
     def last_commit(chain):
         return 1000 if chain.inventory is original else 800
 
-    assert [c.span_of(each, last_commit) for each in chains] == [Span(100, 500), Span(700, 800)]
+    assert c.spans_of(chains, last_commit) == [Span(100, 500), Span(700, 800)]
     for at in (600, 900):
         with pytest.raises(c.NotRestorable):
             c.plan(chains, at, last_commit)
 
 
-def test_the_end_of_a_backup_is_restored_without_later_wal():
+def test_a_backup_without_a_later_commit_promises_no_time():
+    """The commits of its last second may be in a segment that never arrived."""
     chains = c.chains_of([inventory([1, 2], backup(1, at=100))])
-    assert c.plan(chains, 100, lambda _: 0.0).last == 1
+    assert not c.spans_of(chains, lambda _: 0.0)
     with pytest.raises(c.NotRestorable):
-        c.plan(chains, 100, lambda _: 0.0, is_complete=False)
+        c.plan(chains, 100, lambda _: 0.0)
+    assert c.plan(chains, None, lambda _: 0.0).wall == 100
 
 
 def test_only_a_failover_excuses_missing_segments():
