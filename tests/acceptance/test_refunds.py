@@ -32,7 +32,7 @@ class Customers:
         self.clients = [lab.enter_context(host.client()) for host in cluster]
         self.rng = lab.random
         self.texts = {}
-        """What was read of each order, after all rewinds. None if its customer has left."""
+        """The text that each order's customer has read, after all rewinds. None if they left."""
         self.ended_at = {}
         self.rewinds = self.returns = 0
         self.stops = threading.Event()

@@ -58,7 +58,7 @@ def id_digest(id_: str) -> str:
 
 
 class _Progress:
-    """What the caller of one request has got so far, and how long it may still wait for more."""
+    """Tracks the items that one request has delivered, and the time left to wait for more."""
 
     def __init__(self, now: Callable[[], float], timeout_s: float) -> None:
         self._now = now
@@ -91,7 +91,7 @@ class _Progress:
         return self._may_have_begun
 
     def take(self, item: Any) -> Iterator[Any]:
-        """What the reader gets for the next item of this opening."""
+        """Turn the next item of this opening into the items that the reader gets."""
         digest = hashlib.blake2b(values.encoded(item, "an item"), digest_size=16).digest()
         if self._seen[self._position : self._position + 1] != [digest]:
             yield from self.discard_rest()
@@ -135,7 +135,7 @@ class Request:
         while True:
             with progress:
                 return self._agent.call(action, *args, timeout_s=progress.left_s, **params)
-            time.sleep(RETRY_DELAY_S)
+            time.sleep(RETRY_DELAY_S)  # a dead daemon refuses at once
 
     @overload
     def stream(
@@ -161,7 +161,7 @@ class Request:
                     yield from progress.take(item)
                 yield from progress.discard_rest()
                 return
-            time.sleep(RETRY_DELAY_S)
+            time.sleep(RETRY_DELAY_S)  # a dead daemon refuses at once
 
 
 class AsyncRequest:

@@ -78,7 +78,7 @@ class _Condition:
 
 
 def _readings(value: Any, *, is_text: bool) -> list[Any]:
-    """What a given value may mean. JSON has times as text, and a command line has only text."""
+    """The possible meanings of a value. JSON has times as text, and a command has only text."""
     readings = [value]
     if isinstance(value, str):
         with contextlib.suppress(msgspec.ValidationError):

@@ -219,7 +219,7 @@ class Transactions:
 
 
 def arguments_digest(declared: Action, params: Mapping[str, Any]) -> str:
-    """What a repeated request must have in common with the first. Arguments that have their default
+    """A repeated request must have this in common with the first. Arguments that have their default
     do not count, so that new code may add parameters. Errors: UsageError."""
     given = given_arguments(declared.validate(params, allow_unknown=True))
     digests = {name: digest(value) for name, value in given.items()}

@@ -2,7 +2,7 @@
 
 An export reads each agent as one save has left it, while the class runs. Each write of an import
 has the condition that the program is unchanged. If the class runs, an awake agent cannot save after
-such a write, but it keeps its old data and due times until it is told to reload.
+such a write, but it keeps its old data and due times until it gets the order to reload.
 
 An agent that exceeds one commit is imported through `staging`. Before cluster version 8, it instead
 stays blank and has the `PURGE_MARKER` until its last piece. So after an interrupted import, no

@@ -321,9 +321,8 @@ class _Restore:
         dump.send_signal(signal.SIGSTOP)
         began = time.monotonic()
         self._sql("SELECT pg_logical_emit_message(true, 'muster', '')")
-        time.sleep(
-            min(PAUSE_FACTOR * (time.monotonic() - began), PAUSE_MAX_S)
-        )  # the disks catch up
+        pause_s = min(PAUSE_FACTOR * (time.monotonic() - began), PAUSE_MAX_S)
+        time.sleep(pause_s)  # the disks catch up
         dump.send_signal(signal.SIGCONT)
 
     def _show(self, step: str, detail: Callable[[], str]) -> None:

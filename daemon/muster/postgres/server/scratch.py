@@ -106,7 +106,7 @@ class Scratch:
                         if try_lock(lock):
                             self._sweep()
                             is_swept = is_primary
-            except (LocalError, OSError) as error:
+            except Exception as error:  # noqa: BLE001 (no leftover may end the live server)
                 if str(error) != logged:
                     log(f"the rest of a restore cannot be removed yet: {error}")
                 logged = str(error)
