@@ -17,6 +17,7 @@ from muster.node.commands.local_cluster import wait_for
 
 pytestmark = [
     pytest.mark.integration,
+    pytest.mark.xdist_group("postgres-archive"),
     pytest.mark.timeout(600),
     pytest.mark.skipif(
         not (shutil.which("patroni") and shutil.which("pgbackrest") and can_make_namespaces()),
