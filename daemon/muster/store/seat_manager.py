@@ -38,6 +38,9 @@ if TYPE_CHECKING:
 RECONCILE_INTERVAL_S: Final = 1.0
 """Time between two steps. It does not matter if a seat stays empty for a second longer."""
 
+LEARNING_INTERVAL_S: Final = 0.1
+"""Replaces that time while a learner catches up, so that it votes as soon as it may."""
+
 REPLY_TIMEOUT_S: Final = 1.0
 """A follower that runs answers within this time: some heartbeats, and a sync."""
 
@@ -64,11 +67,18 @@ class SeatManager:
 
     async def run(self) -> None:
         """Change the seats step by step, one step at each poll, until cancelled."""
+        is_learning = False
         while True:
-            await until_poll(self._clock, RECONCILE_INTERVAL_S)
+            interval_s = LEARNING_INTERVAL_S if is_learning else RECONCILE_INTERVAL_S
+            await until_poll(self._clock, interval_s)
             async with self._step_lock:
+                is_learning = False
                 if self._may_change():
-                    await self._perform(self._policy.decide(self._electorate(), self._view()))
+                    electorate = self._electorate()
+                    view = self._view()
+                    step = self._policy.decide(electorate, view)
+                    is_learning = step is None and self._policy.awaits_learner(electorate, view)
+                    await self._perform(step)
 
     async def change(self, request: SeatRequest, *, deadline: float) -> None:
         """Execute an operator's request; returns when it is committed.

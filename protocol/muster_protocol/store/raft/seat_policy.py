@@ -17,7 +17,7 @@ step is committed, the leader asks them for the next one.
 4. Enough nodes vote. Their number grows in steps to odd numbers, because two voters tolerate no
    more failures than one.
 5. There are as many learners as voters are missing. The members that have been alive for longest
-   come first.
+   come first. A new member learns at once, but votes only after `STABILIZATION_S`.
 6. If the number of voters with data is even, and no other node can store data, a witness votes as
    well (`witness`). With it, two nodes tolerate the loss of one. It loses its seat when their
    number is odd again.
@@ -56,7 +56,8 @@ LEARNER_TIMEOUT_S: Final = 60.0
 """A learner that is unresponsive for so long loses its seat to another member."""
 
 STABILIZATION_S: Final = 3.0
-"""How long a member must have been alive before it is asked to make a journal."""
+"""How long a member must have been alive before it votes. A learner counts for no majority, so it
+copies the data meanwhile."""
 
 ENLIST_RETRY_INTERVAL_S: Final = 5.0
 """How long to wait before a member that could not be enlisted is asked again."""
@@ -197,8 +198,16 @@ class SeatPolicy:
         """Whether a seat is free, or held by a voter that is dead or must go."""
         return self._missing(electorate, view) > 0
 
+    def awaits_learner(self, electorate: Configuration, view: View) -> bool:
+        """Whether a learner answers but may not vote yet, which can change at any moment."""
+        learners = (NodeId(seat.node) for seat in electorate.learners)
+        ready = self._caught_up(electorate, view)
+        return any(self._answers(node, view) and node not in ready for node in learners)
+
     def _forget(self, electorate: Configuration, view: View) -> None:
-        self._not_before = {n: at for n, at in self._not_before.items() if at > view.now}
+        self._not_before = {
+            n: at for n, at in self._not_before.items() if not _is_retry_due(n, at, view)
+        }
         self._leaving = {
             n: at for n, at in self._leaving.items() if not self._is_departure_over(n, at, view)
         }
@@ -381,9 +390,10 @@ class SeatPolicy:
     def _is_free(self, electorate: Configuration, node: NodeId, view: View) -> bool:
         """Whether this member is alive, has no seat, and may get one."""
         member = view.members[node]
-        is_stable = member.is_alive and view.now >= member.since + STABILIZATION_S
+        is_too_new = member.is_witness and _is_new(node, view)  # it would vote at once
         is_free = electorate.seat(node) is None and node not in self._not_before
-        return is_stable and is_free and not self._must_go(electorate, node, view)
+        is_fit = member.is_alive and not is_too_new
+        return is_fit and is_free and not self._must_go(electorate, node, view)
 
     def _by_preference(self, nodes: Iterable[NodeId]) -> list[NodeId]:
         """The preferred members first."""
@@ -401,12 +411,13 @@ class SeatPolicy:
         return [node for node in others if self._unresponsive_s(node, view) >= self.replace_after_s]
 
     def _caught_up(self, electorate: Configuration, view: View) -> list[NodeId]:
-        """Learners that have the log and answer."""
+        """Learners that have the log, answer, and are not new."""
         learners = (NodeId(seat.node) for seat in electorate.learners)
         return [
             node
             for node in self._by_preference(learners)
             if self._answers(node, view)
+            and not _is_new(node, view)
             and view.answers[node][0] >= max(electorate.index, view.last_index - CAUGHT_UP_ENTRIES)
         ]
 
@@ -426,6 +437,20 @@ class SeatPolicy:
         """For sorting: the newest member comes first."""
         member = view.members.get(node)
         return -member.since if member is not None else float("-inf")
+
+
+def _is_new(node: NodeId, view: View) -> bool:
+    member = view.members.get(node)
+    return member is not None and view.now < member.since + STABILIZATION_S
+
+
+def _is_retry_due(node: NodeId, at: float, view: View) -> bool:
+    """A new member may have refused because it was still starting. It is asked again as soon as it
+    is no longer new."""
+    member = view.members.get(node)
+    refused_at = at - ENLIST_RETRY_INTERVAL_S
+    was_new = member is not None and refused_at < member.since + STABILIZATION_S
+    return view.now >= at or (was_new and not _is_new(node, view))
 
 
 def size_for(voters: int) -> int:

@@ -20,6 +20,7 @@ from muster_protocol.store.raft.electorate import (
 )
 from muster_protocol.store.raft.seat_policy import (
     LEARNER_TIMEOUT_S,
+    STABILIZATION_S,
     ChangeElectorate,
     Enlist,
     HandOver,
@@ -150,6 +151,48 @@ def test_a_member_that_could_not_be_enlisted_is_asked_again_later() -> None:
     mine.could_not_enlist(node(2), 1000.0)
     assert mine.decide(electorate(1), view(1, 2)) is None
     assert mine.decide(electorate(1), view(1, 2, now=1010.0)) == Enlist(node(2))
+
+
+def with_new(shown: View, number: int) -> View:
+    """This member has been alive since 1000."""
+    member = msgspec.structs.replace(shown.members[node(number)], since=1000.0)
+    return msgspec.structs.replace(shown, members={**shown.members, node(number): member})
+
+
+def test_a_new_member_learns_at_once_and_votes_when_it_is_stable() -> None:
+    new = with_new(view(1, 2, 3), 3)
+    assert policy().decide(electorate(1, 2), new) == Enlist(node(3))
+    held = electorate(1, 2, learners=(3,))
+    assert policy().decide(held, new) is None
+    assert policy().awaits_learner(held, new)
+    stable = with_new(view(1, 2, 3, now=1000.0 + STABILIZATION_S), 3)
+    assert policy().decide(held, stable) == ChangeElectorate(promoted(held, node(3)))
+
+
+def test_a_new_learner_neither_displaces_a_voter_nor_counts_as_the_third() -> None:
+    assert policy().decide(electorate(1, 2, 3, learners=(4,)), with_new(view(1, 2, 4), 4)) is None
+    assert policy().decide(electorate(1, learners=(2, 3)), with_new(view(1, 2, 3), 3)) is None
+
+
+def test_a_new_witness_gets_no_seat_because_it_would_vote_at_once() -> None:
+    shown = with_new(with_witnesses(view(1, 2, 9), 9), 9)
+    assert policy().decide(electorate(1, 2), shown) is None
+
+
+def test_no_learner_is_awaited_that_is_ready_or_unresponsive() -> None:
+    held = electorate(1, learners=(2,))
+    assert not policy().awaits_learner(held, view(1, 2))
+    assert not policy().awaits_learner(held, view(1))
+
+
+def test_a_member_that_refused_while_it_was_new_is_asked_again_when_it_is_stable() -> None:
+    mine = policy()
+    mine.could_not_enlist(node(2), 1000.1)
+    assert mine.decide(electorate(1), with_new(view(1, 2, now=1001.0), 2)) is None
+    stable = with_new(view(1, 2, now=1000.0 + STABILIZATION_S), 2)
+    assert mine.decide(electorate(1), stable) == Enlist(node(2))
+    mine.could_not_enlist(node(2), stable.now + 0.1)
+    assert mine.decide(electorate(1), with_new(view(1, 2, now=stable.now + 4), 2)) is None
 
 
 def apply(step: object, held: Configuration) -> Configuration:
