@@ -319,3 +319,28 @@ def test_a_shard_starts_without_reading_the_agents_that_have_no_plans():
     assert store.registry.usage.has_saved("chat", "one")
     assert not store.registry.usage.has_saved("chat", "two")
     assert store.loads == 1
+
+
+def test_a_large_insertion_leaves_the_busy_pages_open():
+    store = OnDisk(10_000)
+    store.do(c.Put(STATES + "busy", encode(SavedState(1, "one", bytes(700), ()))))
+    store.do(state("queue"))
+    values = {f"{number:04}": b"job" for number in range(2_000)}
+    table = store.registry.paged
+    store.do(c.BulkTransaction((), state("queue"), entries_of("queue"), (), values))
+    assert table.open_bytes < 10_000 / 2
+    assert all(has_its_sum(*page) for page in store.disk.items())
+    assert Registry.restore(store.registry.capture().slices()).fingerprint() == (
+        store.registry.fingerprint()
+    )
+
+
+@pytest.mark.parametrize("prefix", ["0007x", "0", "1"])
+def test_a_rehearsal_asks_for_all_pages_of_a_large_save(prefix):
+    store = with_entries(2_000)
+    values = {f"{prefix}{number:03}": b"new" for number in range(0, 999, 3)}
+    save = c.BulkTransaction((), state("queue"), entries_of("queue"), (), values)
+    with pytest.raises(NotLoaded) as miss:
+        store.registry.rehearse(save)
+    store.registry.paged.cache.admit(store.read(miss.value.names))
+    assert do(store.registry, save).succeeded

@@ -36,7 +36,8 @@ from muster_protocol.types import NodeId
 
 FINGERPRINT_BYTES: Final = 16
 MODULUS: Final = 1 << (8 * FINGERPRINT_BYTES)
-_EMPTY_HASH: Final = blake2b(digest_size=FINGERPRINT_BYTES)
+_NAMELESS_HASH: Final = blake2b(encode(["", None])[:-1], digest_size=FINGERPRINT_BYTES)
+"""It has all that `hash_of` hashes before an item without a name."""
 
 
 def hash_of(item: object, name: str = "") -> int:
@@ -49,10 +50,12 @@ def sum_of_hashes(items: Iterable[object]) -> int:
     """The sum of `hash_of` for items that contain their names. Copying a hash is faster than
     making one."""
     total = 0
-    for item in items:
-        digest = _EMPTY_HASH.copy()
-        digest.update(encode(("", item)))
-        total += int.from_bytes(digest.digest())
+    begin = _NAMELESS_HASH.copy
+    from_bytes = int.from_bytes  # each lookup would make a new bound method
+    for data in map(encode, items):
+        digest = begin()
+        digest.update(data)
+        total += from_bytes(digest.digest())
     return total
 
 

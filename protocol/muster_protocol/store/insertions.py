@@ -8,8 +8,9 @@ from __future__ import annotations
 import itertools
 from typing import Final, NamedTuple
 
-from muster_protocol.store.commands import BulkTransaction, KeyValue
-from muster_protocol.store.tables import Tables
+from muster_protocol.store.commands import BulkTransaction, KeyValue, Operation
+from muster_protocol.store.pages import PAGED
+from muster_protocol.store.tables import Tables, paged_keys
 from muster_protocol.store.usage import ENTRIES, ENTRY_BYTES, owner_of
 
 VALUES_MIN: Final = 32
@@ -33,14 +34,18 @@ class Insertion(NamedTuple):
         tables.usage.grow(ENTRIES + self.program, self.size)
 
 
+def bounds_of(operation: BulkTransaction) -> tuple[str, str]:
+    """The first and the last key of the values and ranges."""
+    names = [*operation.values, *itertools.chain(*operation.ranges)]
+    return operation.prefix + min(names), operation.prefix + max(names)
+
+
 def as_insertion(tables: Tables, operation: BulkTransaction) -> Insertion | None:
     """None if the values and ranges may meet existing entries. Errors: NotLoaded."""
     if len(operation.values) < VALUES_MIN:
         return None
     prefix = operation.prefix
-    names = [*operation.values, *itertools.chain(*operation.ranges)]
-    first = prefix + min(names)
-    last = prefix + max(names)
+    first, last = bounds_of(operation)
     program = owner_of(first)
     own = first[: len(ENTRIES) + len(program) + 1]
     is_own = own in (f"{ENTRIES}{program}/", f"{ENTRIES}{program}\0") and last.startswith(own)
@@ -49,3 +54,12 @@ def as_insertion(tables: Tables, operation: BulkTransaction) -> Insertion | None
     values = {prefix + name: value for name, value in operation.values.items() if value}
     size = len("".join(values).encode()) + sum(map(len, values.values()))
     return Insertion(program, values, size + ENTRY_BYTES * len(values)) if values else None
+
+
+def keys_to_load(tables: Tables, operation: Operation) -> list[str]:
+    """Like `paged_keys`, but one key stands for all values of a transaction within one page."""
+    if isinstance(operation, BulkTransaction) and len(operation.values) >= VALUES_MIN:
+        first, last = bounds_of(operation)
+        if first.startswith(PAGED) and tables.paged.is_in_one_page(first, last + "\0"):
+            return [*paged_keys(operation.state), first]
+    return paged_keys(operation)

@@ -49,6 +49,10 @@ SMALL_PAGES_MAX: Final = 32_768
 """So many pages of states have a quarter of that size. An agent's entries are read together, but
 its state is read without its neighbours."""
 
+BULK_PAGES: Final = 4
+"""If one command has filled more pages, the inner ones are sealed at once. Their entries are still
+in the processor's cache then, and an import does not push the busy pages out of memory."""
+
 ENTRY_MEMORY_BYTES: Final = 256
 """A decoded entry takes about this much memory besides its size."""
 
@@ -224,6 +228,10 @@ class PagedTable:
         after = dict.fromkeys(map(functools.partial(bisect.bisect_right, self._firsts), keys))
         return self._cold(position - 1 for position in after)
 
+    def is_in_one_page(self, first: str, end: str) -> bool:
+        """Whether a range lies in one page."""
+        return len(self._positions(first, end)) == 1
+
     def loading(self, work: Callable[[], T]) -> T:
         """Run `work`, and load the pages that it needs. Blocks. Errors: StorageError."""
         held: dict[PageName, bytes] = {}
@@ -295,7 +303,9 @@ class PagedTable:
         position = bisect.bisect_right(self._firsts, next(iter(entries))) - 1
         page = self._changing(position)
         page.entries.update(entries)
-        page.unhashed = dict.fromkeys(entries) | page.unhashed
+        earlier = page.unhashed
+        page.unhashed = dict.fromkeys(entries)
+        page.unhashed.update(earlier)
         self._resize(position, page, len(entries), size)
 
     def delete(self, key: str) -> KeyValue | None:
@@ -397,21 +407,35 @@ class PagedTable:
             size_max = sizes_before[start] + self._bytes_max(position) * 2 // 3
             return max(start + 1, bisect.bisect_right(sizes_before, size_max) - 1)
 
+        is_bulk = page.size > BULK_PAGES * PAGE_BYTES and self.open_bytes_max < math.inf
         start = end_of_part(0)
+        for key in itertools.filterfalse(page.unhashed.__contains__, keys[start:]):
+            page.unhashed[key] = page.entries[key]
         page.entries = dict(zip(keys[:start], entries, strict=False))
         page.size = sizes_before[start]
-        page.unhashed = {**dict(zip(keys[start:], entries[start:], strict=True)), **page.unhashed}
         while start < len(keys):
             position += 1
             self._firsts.insert(position, keys[start])
             self.names.insert(position, _CHANGED)
             end = end_of_part(start)
-            moved = dict(zip(keys[start:end], entries[start:end], strict=True))
             size = sizes_before[end] - sizes_before[start]
-            part = _OpenPage(moved, size, unhashed=dict.fromkeys(moved))
-            self._open[keys[start]] = part
-            self._unhashed[part] = None
+            if is_bulk and end < len(keys) and keys[end] < STATES:
+                self._seal_part(position, entries[start:end], size)
+            else:
+                moved = dict(zip(keys[start:end], entries[start:end], strict=True))
+                part = _OpenPage(moved, size, unhashed=dict.fromkeys(moved))
+                self._open[keys[start]] = part
+                self._unhashed[part] = None
             start = end
+
+    def _seal_part(self, position: int, entries: list[KeyValue], size: int) -> None:
+        """Seal a new page without states, which was never open."""
+        hash_sum = sum_of_hashes(entries)
+        self.sum += hash_sum
+        self.open_bytes -= size + ENTRY_MEMORY_BYTES * len(entries)
+        name, data = seal(entries, hash_sum=hash_sum, size=size, has_plans=False)
+        self.names[position] = name
+        self.cache.add_sealed(name, data)
 
     def pages_from(self, key: str, count: int) -> tuple[range, str | None]:
         """The positions of some pages from this key on, and the key after them, if there is one."""

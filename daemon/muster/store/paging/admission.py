@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from muster.store.paging.applier import POLL_INTERVAL_S, PREFETCH_PAGES_MAX, STALL_S
 from muster_protocol.errors import Refused
+from muster_protocol.store.commands import BulkTransaction
 from muster_protocol.store.pages import NotLoaded
 from muster_protocol.store.registry import Registry
 from muster_protocol.store.tables import paged_keys
@@ -46,7 +47,7 @@ class Admission:
 
     def is_ready(self, operation: Operation) -> bool:
         """Whether a change can be proposed at once. If not, it goes to `admit`."""
-        if not paged_keys(operation):
+        if not (isinstance(operation, BulkTransaction) or paged_keys(operation)):
             return True
         try:
             self._stored.replica.registry.rehearse(operation)
