@@ -252,6 +252,22 @@ async def test_the_space_of_deleted_agents_returns(autojump_clock, monkeypatch):
         assert only.host.disk.size_of(database_of(only)) < 100
 
 
+async def test_the_space_of_deleted_agents_waits_for_a_restore(autojump_clock, monkeypatch):
+    monkeypatch.setattr("muster.store.paging.policy.SNAPSHOT_GAIN", 0)
+    monkeypatch.setattr("muster.store.paging.writer.DELETE_PAGES_MAX", 4)
+    async with chat_cluster(1) as (chat, only):
+        await chat.fill(only, 40)
+        await trio.sleep(30.0)
+        full_bytes = only.host.disk.size_of(database_of(only))
+        await chat.do(only, c.Purge((), (f"{ENTRIES}chat/",)))
+        for agent in AGENTS:  # slowly, but the table grows
+            await trio.sleep(1.0)
+            await chat.do(only, c.Put(entries_of(agent) + "restored", bytes(1_000)))
+            assert only.host.disk.size_of(database_of(only)) > full_bytes / 2
+        await trio.sleep(30.0)
+        assert only.host.disk.size_of(database_of(only)) < full_bytes / 2
+
+
 async def test_a_survivor_reads_its_whole_log_and_recovers_the_cluster(autojump_clock):
     async with chat_cluster() as (chat, survivor, *others):
         await chat.do(survivor, c.Put("key", b"newest"))

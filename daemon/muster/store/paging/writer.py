@@ -21,7 +21,7 @@ from muster_protocol.base import features
 from muster_protocol.effects import Notify
 from muster_protocol.errors import DiskFull, StorageCorrupt
 from muster_protocol.limits import STORE_BYTES_MAX
-from muster_protocol.store.pages import PageName
+from muster_protocol.store.pages import PageName, size_of_pages
 from muster_protocol.types import Severity
 
 if TYPE_CHECKING:
@@ -54,6 +54,11 @@ class PageWriter:
         """The table does not have these pages, but a snapshot or a pin does."""
         self._garbage: set[PageName] = set()
         self._shrink_at = math.inf
+        self._freed_bytes = 0
+        """The size of the deleted pages whose space is still in the file, and unused."""
+        self._keep_until = -math.inf
+        """Until then, the garbage is deleted only as fast as new pages take its space."""
+        self._size_when_kept = 0
         self.is_disk_full = False
         self._lacks_space = False
 
@@ -81,7 +86,14 @@ class PageWriter:
     @property
     def _has_work(self) -> bool:
         is_due = self._stored.table.cache.unwritten_bytes >= self._policy.write_bytes
-        return is_due or self._must_migrate or self._must_list or bool(self._garbage)
+        return is_due or self._must_migrate or self._must_list or self._must_delete
+
+    @property
+    def _must_delete(self) -> bool:
+        if not self._garbage:
+            return False
+        needs_space = self._freed_bytes < self._policy.obsolete_bytes or self.is_disk_full
+        return needs_space or self._clock.now() >= self._keep_until
 
     @property
     def _must_migrate(self) -> bool:
@@ -93,8 +105,8 @@ class PageWriter:
     async def run(self) -> None:
         """Work until cancelled. Errors: StorageError, except for a full disk and for damage."""
         while True:
-            with self._clock.move_on_at(self._shrink_at):
-                while not self._has_work:
+            while not self._has_work and self._clock.now() < self._wake_at:
+                with self._clock.move_on_at(self._wake_at):
                     await self._idle.park()
             try:
                 async with self._stored.writing:
@@ -107,17 +119,22 @@ class PageWriter:
                     self._notify(Notify("store.pages.postponed", Severity.WARNING, fields))
                 await self._clock.sleep(RETRY_INTERVAL_S)  # the pages stay in memory meanwhile
 
+    @property
+    def _wake_at(self) -> float:
+        return self._keep_until if self._garbage else self._shrink_at
+
     async def _step(self) -> None:
         stored = self._stored
         if self._must_list:
             await self._list()
-        if self._garbage:
+        if self._must_delete:
             await self._delete_some()
         if stored.table.cache.unwritten_bytes >= self._policy.write_bytes:
             await self._write_oldest()
         elif self._must_migrate:
             await self._migrate_some()
-        elif self._clock.now() >= self._shrink_at:
+        elif self._clock.now() >= self._shrink_at and not self._garbage:
+            self._freed_bytes = 0
             spare_bytes = min(2 * self._policy.obsolete_bytes, stored.table.size)
             if await stored.run(stored.world.files.free_bytes) < ENOUGH_BYTES + spare_bytes:
                 spare_bytes = 0  # the store may be read-only for lack of just this space
@@ -136,6 +153,9 @@ class PageWriter:
     async def _write(self, pages: Mapping[PageName, bytes]) -> None:
         self._garbage.difference_update(pages)  # a page can get an earlier content again
         await self._stored.write(pages)
+        self._freed_bytes = max(0, self._freed_bytes - size_of_pages(pages))
+        if self._stored.table.size >= self._size_when_kept + self._policy.write_bytes:
+            self._keep_garbage()
 
     async def flush(self) -> None:
         """Make all pages durable that are sealed by now. Errors: StorageError."""
@@ -182,7 +202,19 @@ class PageWriter:
             names = list(itertools.islice(self._garbage, DELETE_PAGES_MAX))
             await stored.run(functools.partial(stored.database.delete, names))
             self._garbage.difference_update(names)
+            self._freed_bytes = min(self._freed_bytes, self._policy.obsolete_bytes)
+            self._freed_bytes += size_of_pages(names)
+        if self._garbage and not self._must_delete:
+            free_bytes = await stored.run(stored.world.files.free_bytes)
+            if free_bytes < ENOUGH_BYTES + disk_bytes(self._policy.obsolete_bytes):
+                self._keep_until = -math.inf
         self._shrink_at = self._clock.now() + QUIET_S
+
+    def _keep_garbage(self) -> None:
+        """A restore follows `muster rm`. To shrink the file just before it grows again would take
+        a tenth of that restore's time. So the garbage waits a moment, and while the table grows."""
+        self._keep_until = self._clock.now() + QUIET_S
+        self._size_when_kept = self._stored.table.size
 
     def table_replaced(self) -> None:
         """Compare the database with the table of an installed snapshot."""
@@ -219,5 +251,8 @@ class PageWriter:
         unwritten = stored.table.cache.unwritten
         unneeded = self._retired.difference(stored.of_snapshot, unwritten, *stored.pins.values())
         self._retired -= unneeded
+        if unneeded and not self._garbage:
+            self._keep_garbage()
+        self._size_when_kept = min(self._size_when_kept, stored.table.size)
         self._garbage |= unneeded
-        self.wake()
+        self._idle.unpark_all()  # it may have to wake at another time
