@@ -44,6 +44,9 @@ FETCHING_S: Final = 5.0
 
 ROUNDS_MAX: Final = 2
 
+REQUESTS_IN_FLIGHT: Final = 2
+"""The peer reads the next pages while this voter receives and verifies the previous ones."""
+
 FETCHED_BATCHES_MAX: Final = 2
 """So many replies may wait while the disk writes an earlier one. They share the next write."""
 
@@ -119,11 +122,13 @@ async def fetch_pages(
     failures: list[Exception] = []
     shares_damage = False
 
-    async def fetch() -> None:
+    wanted = batches(names)
+
+    async def fetch(sender: trio.MemorySendChannel[dict[PageName, bytes]]) -> None:
         nonlocal shares_damage
         with sender:
             try:
-                for batch in batches(names):
+                while not failures and (batch := next(wanted, None)):
                     sent = m.SENT_PAGES.decode(await ask(ports, peer, m.PagesWanted(batch)))
                     shares_damage |= b"" in sent.values()
                     await sender.send(intact({name: sent[name] for name in batch if name in sent}))
@@ -131,7 +136,9 @@ async def fetch_pages(
                 failures.append(error)
 
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(fetch)
+        with sender:
+            for _ in range(REQUESTS_IN_FLIGHT):
+                nursery.start_soon(fetch, sender.clone())
         try:
             async for pages in receiver:
                 for _ in range(receiver.statistics().current_buffer_used):
