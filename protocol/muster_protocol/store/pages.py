@@ -107,6 +107,17 @@ def pages_in(
     return found - {b""}
 
 
+def pages_within(
+    firsts: Sequence[str], names: Sequence[PageName], spans: Iterable[Span]
+) -> set[PageName]:
+    """The names of those pages of a directory that have no keys outside of one of these spans."""
+    bounds = [*firsts, LAST_BOUND]
+    found: set[PageName] = set()
+    for first, end in spans:
+        found.update(names[bisect.bisect_left(bounds, first) : bisect.bisect(bounds, end) - 1])
+    return found - {b""}
+
+
 def entries_in(data: bytes) -> list[KeyValue]:
     """The sorted entries of an intact page."""
     return _ENTRIES.decode(data)

@@ -9,7 +9,7 @@ from muster.base.net.peers import CONNECTION_ERRORS
 from muster.store.disk.page_files import batches
 from muster.store.paging.exchange import ask, fetch_pages
 from muster_protocol.store.page_messages import LOST_SPANS, DamageWanted
-from muster_protocol.store.pages import Span, pages_in, spans_of
+from muster_protocol.store.pages import Span, pages_in, pages_within, spans_of
 
 if TYPE_CHECKING:
     from muster.store.paging.repair import Repair
@@ -63,7 +63,8 @@ class Salvage:
             except CONNECTION_ERRORS:
                 return []
         table = self._stored.table
-        shared = (pages_in(table.firsts, table.names, each) for each in verdicts)
+        # If one can read a part of a page, it has to lead, so that only the rest is given up.
+        shared = (pages_within(table.firsts, table.names, each) for each in verdicts)
         return spans_of(table.firsts, table.names, self._stored.damaged.intersection(*shared))
 
     async def own_damage(self, spans: Sequence[Span]) -> list[Span]:
