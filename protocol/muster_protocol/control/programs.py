@@ -395,9 +395,10 @@ class CallResult(Result, frozen=True, kw_only=True):
 
 class AgentRow(Result, frozen=True, kw_only=True):
     """An agent with a key. `wall`: when it was last saved. `size`: its bytes, with all that is
-    planned. `trouble`: the problem, if a planned action has failed. `stored_bytes`: what it takes
-    of the store with its `entries`; both are None before cluster version 7. `is_outdated`: other
-    code than the present one has saved its state."""
+    planned. `trouble`: the problem, if a planned action has failed or it `is_incomplete`, and
+    refuses calls until it is imported or reset. `stored_bytes`: what it takes of the store with its
+    `entries`; both are None before cluster version 7. `is_outdated`: other code than the present
+    one has saved its state."""
 
     key: str
     wall: float
@@ -406,6 +407,7 @@ class AgentRow(Result, frozen=True, kw_only=True):
     entries: int | None = None
     stored_bytes: int | None = None
     is_outdated: bool = False
+    is_incomplete: bool = False
 
 
 class AgentsResult(Result, frozen=True, kw_only=True):

@@ -299,7 +299,7 @@ def _retry_class(name: str, context: Context) -> int:
 
     client = context.client
     retried = unknown = 0
-    for key in [row.key for row in client.states.sizes(name) if row.trouble]:
+    for key in [x.key for x in client.states.sizes(name) if x.trouble and not x.is_incomplete]:
         failed = [row for row in client.programs.state(f"{name}/{key}").planned if row.why]
         unknown += sum(row.state == "unknown" for row in failed)
         if ids := [row.id for row in failed if row.state not in ("begun", "unknown")]:

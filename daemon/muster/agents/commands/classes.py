@@ -106,7 +106,7 @@ def _list(args: argparse.Namespace, context: Context) -> int:
         context.show(context.client.states.usage(), _usage_view)
         return Exit.OK
     rows = [row for row in context.client.states.sizes(args.name) if row.trouble or not args.failed]
-    rows.sort(key=lambda row: not row.trouble)
+    rows.sort(key=lambda row: (not row.is_incomplete, not row.trouble))
     context.show(AgentsResult(agents=rows), functools.partial(_agents_view, args.name))
     return Exit.OK
 

@@ -6,7 +6,7 @@ from typing import Final
 
 from muster.agents.stored.access import AgentStore
 from muster_protocol.agents.planned import planned_in, problem
-from muster_protocol.agents.state import SavedState, SavedTimer
+from muster_protocol.agents.state import IMPORTING, SavedState, SavedTimer
 from muster_protocol.base.wire.framing import Decoder, encode
 from muster_protocol.control.programs import AgentRow, AgentsParams, AgentsResult
 from muster_protocol.control.states import ProgramUsage, UsageResult
@@ -16,6 +16,8 @@ from muster_protocol.programs.stored_tasks import STORED_TASKS
 from muster_protocol.store import commands
 from muster_protocol.store.deletions import TASKS
 from muster_protocol.store.usage import summary_of
+
+INCOMPLETE: Final = "its data are incomplete: import it again, or reset it"
 
 _TIMERS: Final[Decoder[tuple[SavedTimer, ...]]] = Decoder(tuple[SavedTimer, ...])
 
@@ -57,7 +59,8 @@ async def agents(
         assert isinstance(listed, commands.Done), "a listing always succeeds"
         summaries = tuple(map(summary_of, listed.entries))
         page = commands.Summarized(listed.revision, summaries, listed.more)
-    rows = [_row(each, program, has_summaries) for each in page.agents if not each.is_blank]
+    shown = (each for each in page.agents if each.code == IMPORTING or not each.is_blank)
+    rows = [_row(each, program, has_summaries) for each in shown]
     return AgentsResult(agents=rows, next=next_key(page))
 
 
@@ -76,12 +79,15 @@ def _row(summary: commands.AgentSummary, program: Program, has_sizes: bool) -> A
     assert program.task.agent is not None, "it has keys"
     timers = summary.timers or encode(())
     planned = planned_in(called_name(summary.agent), SavedState(0, "", b"", _TIMERS.decode(timers)))
+    is_incomplete = summary.code == IMPORTING
+    is_current = is_incomplete or summary.code == program.task.agent.identity
     return AgentRow(
         key=key_of(summary.agent),
         wall=summary.wall,
         size=summary.state_bytes + len(timers),
-        trouble=problem(planned),
+        trouble=INCOMPLETE if is_incomplete else problem(planned),
         entries=summary.entries if has_sizes else None,
         stored_bytes=summary.stored_bytes if has_sizes else None,
-        is_outdated=bool(summary.state_bytes) and summary.code != program.task.agent.identity,
+        is_outdated=bool(summary.state_bytes) and not is_current,
+        is_incomplete=is_incomplete,
     )
