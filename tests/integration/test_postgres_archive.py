@@ -189,13 +189,11 @@ def test_an_interrupted_restore_leaves_nothing_behind(site):
 
 
 def test_an_index_that_cannot_be_loaded_costs_no_table(site):
-    function = (
-        "CREATE FUNCTION {}(int) RETURNS int IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN {}; END'"
-    )
-    site.sql(f"{function.format('plain', '$1')}; {function.format('outer_', 'plain($1)')}", "saved")
-    site.sql("CREATE INDEX broken ON orders (outer_(n))", "saved")
+    body = "SELECT $1 / (current_database() = ''saved'')::int"
+    site.sql(f"CREATE FUNCTION here(int) RETURNS int IMMUTABLE LANGUAGE sql AS '{body}'", "saved")
+    site.sql("CREATE INDEX broken ON orders (here(n))", "saved")
     output = site.muster("postgres restore db saved --as copy --at 0.001s", code=1)
-    assert "function plain(integer) does not exist" in output
+    assert "division by zero" in output
     assert site.sql("SELECT count(*) FROM orders", "copy_incomplete") == "50000"
 
 
