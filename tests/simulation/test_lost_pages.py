@@ -1,26 +1,34 @@
 """A damaged page without another copy costs only its own agents, on whole simulated nodes."""
 
+import contextlib
+
 import pytest
 import trio
 
 from muster.agents.handlers import stored_tasks
+from muster.agents.handlers.lost_pages import loss_since
 from muster.agents.handlers.states import StateHandlers
 from muster.agents.stored import staging, tasks
 from muster.agents.stored.access import AgentStore
 from muster.backups.handlers.backups import BackupHandlers
 from muster.base.world import SeededEntropy
+from muster.store.commands import contents
+from muster.store.commands.tally import Tally
 from muster.store.disaster_recovery import read_voter, recover
 from muster.store.disk.page_files import PagesDamaged
+from muster_protocol.agents.staged import BLANK
 from muster_protocol.agents.state import IMPORTING, SAVED_STATES, SavedState
-from muster_protocol.agents.stored_agents import stored_agents
+from muster_protocol.agents.stored_agents import described, stored_agents
 from muster_protocol.base.wire.framing import encode
+from muster_protocol.control.programs import AgentsParams
 from muster_protocol.control.states import AgentPiece, ClassParams, ImportParams
 from muster_protocol.control.store import BackupParams
-from muster_protocol.errors import DiskFull, Refused
+from muster_protocol.errors import DiskFull, OutcomeUnknown, Refused
 from muster_protocol.programs import records as r
 from muster_protocol.programs.agent_names import called_name
 from muster_protocol.store import commands as c
 from muster_protocol.store.deletions import TASKS
+from muster_protocol.store.losses import LAST_LOSS
 from muster_protocol.store.registry import Registry
 from testkit.control import ME, audit_of, store_requests_of
 from testkit.node_cluster import registry_of
@@ -405,3 +413,133 @@ async def test_a_recovery_replays_the_log_of_the_other_agents(autojump_clock, mo
         await chat.cluster.start(survivor)
         assert (await chat.do(survivor, c.Get("key"))).entry.value == b"3"
         assert lost_in(registry_of(survivor), chat) == stored.loss.agents
+
+
+async def test_no_page_is_given_up_of_which_a_voter_has_a_part(autojump_clock, monkeypatch):
+    monkeypatch.setattr("muster.agents.stored.transfer.shard_of", lambda _: "1")
+    async with chat_cluster() as (chat, leader, *others):
+        await prepare(chat, leader)
+        table = registry_of(leader).paged
+        at = table.pages_from(min(chat.acknowledged[VICTIM]), 1)[0].start
+        with monkeypatch.context() as larger:  # only the leader merges three pages
+            larger.setattr("muster_protocol.store.paged_table.PAGE_BYTES", 7_000)
+            names = table.names[at : at + 3]
+            table.cache.admit(await voter_of(leader).pager.stored.read(names, is_bulk=True))
+            table.merge_small(range(at + 1, at + 3))
+            table.settle()
+        await prepare(chat, leader)
+        for sim in (leader, *others):
+            damage(sim, chat, VICTIM)
+        narrow = await voter_of(others[0]).pager.salvage.own_damage([("", "\1")])
+        assert await voter_of(leader).pager.salvage.own_damage([("", "\1")]) != narrow
+        assert await voter_of(leader).pager.salvage.lost_spans() == []
+
+        piece = AgentPiece(key=VICTIM[-2:], saved=SAVED)
+        params = ImportParams(name="chat", pieces=[piece], replace=True)
+        with trio.fail_after(300.0):  # a voter with less damage has to lead
+            while not registry_of(others[0]).entry(LAST_LOSS):
+                with contextlib.suppress(Refused, OutcomeUnknown):
+                    await handlers(others[0]).states_import(params, ME)
+                await trio.sleep(1.0)
+        for keys in chat.acknowledged.values():
+            keys -= {key for key in keys if any(a <= key < b for a, b in narrow)}
+        chat.acknowledged[VICTIM].clear()
+        await chat.check_all_replicas()
+
+
+@pytest.mark.parametrize("has_entries", [False, True])
+async def test_a_backup_notes_that_agents_have_vanished(autojump_clock, has_entries):
+    async def loss_revision():
+        stream = store_requests_of(only).store_backup(BackupParams(), ME)
+        slices = [item.slice async for item in stream if item.slice]
+        return contents._contents(Registry.restore(slices), Tally()).loss_revision
+
+    async with chat_cluster(1) as (chat, only):
+        await prepare(chat, only)
+        entries = (r.entries_of(VICTIM), f"{r.ENTRIES}{VICTIM}\1")
+        await chat.do(only, c.Abandon((), (entries,)))
+        assert await loss_revision() == 0
+        agent = AGENTS[9] if has_entries else VICTIM
+        spans = ((r.STATES + agent, f"{r.STATES}{agent}\1"),)
+        revision = (await chat.do(only, c.Abandon((), spans))).revision
+        await chat.do(only, c.Abandon((), (entries,)))
+        assert await loss_revision() == (0 if has_entries else revision)
+
+
+@pytest.mark.parametrize("way", ["abandon", "backup", "recovery"])
+async def test_lost_earlier_states_are_named_and_no_rollback_counts_on_them(autojump_clock, way):
+    async with chat_cluster(1) as (chat, only):
+        for name, is_keyed in (("solo", False), ("chat", True)):
+            task = r.Task(agent=r.AgentCode(module=name, keyed=is_keyed))
+            for prefix in (r.PROGRAMS, r.UNDO):
+                await chat.do(only, c.Put(prefix + name, encode(r.Program(task=task))))
+        await chat.do(only, c.Put(r.STATES + "solo", SAVED))
+        await chat.do(only, c.Put(r.BEFORE + "solo", b"earlier" * 3))
+        await prepare(chat, only)
+        chat.acknowledged["copy"] = {"earlier"}
+        if way == "recovery":
+            await chat.cluster.stop(only)
+        damage(only, chat, "copy")
+        if way == "abandon":
+            await chat.do(only, c.Abandon((), tuple(await lost_spans_of(only))))
+            state, text = registry_of(only), await loss_since(only.running.ports, 0)
+        elif way == "backup":
+            state, text = await backup(only, salvage=True)
+        else:
+            stored = read_voter(only.host.disk.mount(), salvages=True)
+            state, text = stored.registry, described(stored.loss)
+        assert "the states for a rollback of solo are damaged" in text
+        assert state.entry(r.WITHDRAWN + "solo").value == encode(r.Program(task=task).version)
+        assert not state.entry(r.WITHDRAWN + "chat"), "it keeps its newest states anyway"
+
+
+async def lost_spans_of(sim):
+    await voter_of(sim).pager.salvage.find_all_damage()
+    return await voter_of(sim).pager.salvage.lost_spans()
+
+
+@pytest.mark.parametrize("way", ["import", "large import", "reset", "expiry", "new class"])
+async def test_a_recovery_marks_no_agent_that_was_replaced_since(autojump_clock, monkeypatch, way):
+    monkeypatch.setattr("muster.agents.stored.transfer.shard_of", lambda _: "1")
+    async with chat_cluster(1) as (chat, only):
+        await prepare(chat, only)
+        monkeypatch.setattr("muster.store.snapshots.Snapshots.take_if_due", lambda *_: None)
+        key = r.STATES + VICTIM
+        if way == "new class":
+            program = registry_of(only).entry(r.PROGRAMS + "chat")
+            await stored_tasks.remove(only.running.ports, "chat", ())
+            await chat.do(only, c.Put(program.key, program.value))
+        elif way in ("reset", "expiry"):
+            blank = c.Put(key, encode(SavedState(1, "one", b"")))
+            deletes = map(c.Delete, sorted(chat.acknowledged[VICTIM]))
+            changes = (blank if way == "reset" else c.Delete(key), *deletes)
+            await chat.do(only, c.Transaction((), changes))
+        else:
+            pieces = [AgentPiece(key=VICTIM[-2:], entries={"a": b"1"})] * (way != "import")
+            revisions = {}
+            for piece in (*pieces, AgentPiece(key=VICTIM[-2:], saved=SAVED, entries={"b": b"2"})):
+                params = ImportParams(
+                    name="chat", pieces=[piece], replace=True, continues=revisions
+                )
+                revisions = (await handlers(only).states_import(params, ME)).revisions
+        before = await chat.do(only, c.Get(key))
+        await chat.cluster.stop(only)
+        damage(only, chat, VICTIM)
+        stored = read_voter(only.host.disk.mount(), salvages=True)
+        assert VICTIM not in stored.loss.agents
+        assert bool(stored.loss) == (way != "new class"), "its neighbour is still damaged"
+        after = stored.registry.paged.loading(lambda: stored.registry.entry(key))
+        assert (after and after.value) == (
+            before.entry.value if isinstance(before, c.Done) else None
+        )
+
+
+async def test_the_list_of_agents_shows_the_problem_of_incomplete_ones(autojump_clock):
+    async with chat_cluster(1) as (chat, only):
+        await prepare(chat, only)
+        await chat.do(only, c.Abandon((), ((r.entries_of(VICTIM), f"{r.ENTRIES}{VICTIM}\1"),)))
+        await chat.do(only, c.Put(r.STATES + AGENTS[9], BLANK))
+        rows = (await handlers(only).programs_agents(AgentsParams(name="chat"), ME)).agents
+        broken = [row for row in rows if row.trouble]
+        assert [row.key for row in broken] == [VICTIM[-2:], "09"]
+        assert all(row.is_incomplete and not row.is_outdated for row in broken)

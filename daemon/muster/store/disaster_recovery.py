@@ -171,7 +171,7 @@ def read_voter(files: Files, *, salvages: bool = False) -> StoredVoter | None:
     replay.lose(spans)
     with_log(replay, applied, entries)
     loss = replay.loss
-    replay.mark_incomplete(loss.agents)
+    replay.mark_incomplete(loss)
     damaged = {STATES + agent for agent in loss.agents}
     uncertain = [key for key in replay.uncertain if key not in damaged]
     return StoredVoter(superblock, journal, replay, True, loss, uncertain)

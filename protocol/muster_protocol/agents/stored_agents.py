@@ -51,7 +51,12 @@ def described(loss: Loss) -> str:
     """Such as "the data of chat/anna, chat/ben are damaged"."""
     loss = loss.shortened()
     others = (f"{count} unnamed agents of {name}" for name, count in loss.others.items())
-    return f"the data of {', '.join((*map(called_name, loss.agents), *others))} are damaged"
+    kinds = {
+        "the data": ", ".join((*map(called_name, loss.agents), *others)),
+        "the states for a rollback": ", ".join(loss.rollbacks),
+    }
+    parts = (f"{kind} of {names}" for kind, names in kinds.items() if names)
+    return f"{' and '.join(parts)} are damaged"
 
 
 def described_keys(keys: list[str]) -> str:

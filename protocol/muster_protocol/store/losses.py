@@ -3,7 +3,8 @@
 A lost page is a *span* of keys. Its agents are found in what is left: by their states if the span
 had entries, and by their entries if it had states. Each keeps its remaining data, and gets the code
 `INCOMPLETE`, with which it refuses calls until somebody imports or resets it. An agent that has
-lost its state and has no entries leaves no trace, so only their number is known.
+lost its state and has no entries leaves no trace, so only their number is known. A program whose
+states for a rollback were in the span loses that rollback (`withdrawal`).
 
 Nothing here reads a page that lies within a span. So a replica that still has such a page, or has
 split it differently, gets the same result.
@@ -20,7 +21,7 @@ import msgspec
 
 from muster_protocol.base.wire.framing import Decoder, encode
 from muster_protocol.errors import RemoteError
-from muster_protocol.store.commands import KeyValue
+from muster_protocol.store.commands import KeyValue, Put
 from muster_protocol.store.pages import INCOMPLETE, Span
 from muster_protocol.store.tables import Tables, end_of
 from muster_protocol.store.usage import ENTRIES, STATES, owner_of
@@ -28,24 +29,34 @@ from muster_protocol.store.usage import ENTRIES, STATES, owner_of
 LAST_LOSS: Final = "\0store/loss"
 """The key with the `Loss` of the newest `Abandon`, or of the backup that has its revision."""
 
+UNNAMED_LOSS: Final = "\0store/unnamed-loss"
+"""The key with the revision of the newest `Abandon` after which agents begin anew. No mark keeps
+later backups incomplete, so they note this, and `muster backup --keep` spares an earlier one."""
+
+BEFORE: Final = "\0before/"
+UNDO: Final = "\0undo/"
+WITHDRAWN: Final = "\0withdrawn/"
+"""These repeat `programs.records`, which is in a higher layer."""
+
 NAMES_MAX: Final = 500
 """So many of the longest names fit one value."""
 
 
 class Loss(msgspec.Struct, frozen=True, array_like=True):
     """`agents`: the full names of those that may have lost data. `others`: how many more have,
-    by program."""
+    by program. `rollbacks`: the programs that may have lost the states of their earlier code."""
 
     agents: list[str] = []
     others: dict[str, int] = {}
+    rollbacks: list[str] = []
 
     def __bool__(self) -> bool:
-        return bool(self.agents or self.others)
+        return bool(self.agents or self.others or self.rollbacks)
 
     def shortened(self) -> Loss:
         """The same loss with at most `NAMES_MAX` names."""
         others = _by_program(self.agents[NAMES_MAX:]) + collections.Counter(self.others)
-        return Loss(self.agents[:NAMES_MAX], dict(others))
+        return Loss(self.agents[:NAMES_MAX], dict(others), self.rollbacks)
 
 
 class _Task(msgspec.Struct, frozen=True):
@@ -54,6 +65,22 @@ class _Task(msgspec.Struct, frozen=True):
     agent: str = ""
 
 
+class _Code(msgspec.Struct, frozen=True):
+    keyed: bool = False
+
+
+class _Workload(msgspec.Struct, frozen=True):
+    agent: _Code = _Code()
+
+
+class _Earlier(msgspec.Struct, frozen=True):
+    """The fields of the `Program` in `UNDO` that the store reads."""
+
+    task: _Workload
+    version: int = 1
+
+
+_EARLIER: Final[Decoder[_Earlier]] = Decoder(_Earlier)
 _TASKS: Final[Decoder[_Task]] = Decoder(_Task)
 _NO_STATE: Final = encode(b"")
 LOSSES: Final[Decoder[Loss]] = Decoder(Loss)
@@ -78,7 +105,7 @@ class SpanDeletion:
         hit = (agent for span in spans for agent in self._hit_in_entries(*span))
         agents = dict.fromkeys(itertools.chain(without_state, hit if keys > states else ()))
         others = collections.Counter(self._states) - _by_program(without_state)
-        self.loss = Loss(sorted(agents), dict(others))
+        self.loss = Loss(sorted(agents), dict(others), list(self._without_rollback()))
         for agent in agents:
             if not self._is_lost(STATES + agent):
                 tables.get(STATES + agent)  # so that it can be marked
@@ -122,6 +149,18 @@ class SpanDeletion:
             if owner_of(state.key) in self._sizes and first < own_end and own_first < end:
                 yield agent
 
+    def _without_rollback(self) -> Iterator[str]:
+        """The programs whose rollback would need states of these spans."""
+        tables = self._tables
+        for key in tables.keys[tables.resident_range(*_all(UNDO))]:
+            name = key.removeprefix(UNDO)
+            own = (BEFORE + name, f"{BEFORE}{name}\0"), _all(f"{BEFORE}{name}/")
+            if any(first < b and a < end for a, b in own for first, end in self._spans):
+                change = withdrawal(tables.resident[key])
+                present = tables.resident.get(WITHDRAWN + name)
+                if change and not (present and present.value == change.value):
+                    yield name
+
     def _is_lost(self, key: str) -> bool:
         return any(first <= key < end for first, end in self._spans)
 
@@ -148,6 +187,17 @@ def marked(state: KeyValue | None) -> bytes:
     return encode([epoch, INCOMPLETE, encode({}) if bytes(fields) == _NO_STATE else fields, *rest])
 
 
+def withdrawal(undo: KeyValue) -> Put | None:
+    """The change after which no rollback promises the states of this earlier version. None for a
+    class with keys, whose rollback keeps the newest ones anyway."""
+    try:
+        earlier = _EARLIER.decode(undo.value)
+    except RemoteError:  # no rollback can read it either
+        return None
+    key = WITHDRAWN + undo.key.removeprefix(UNDO)
+    return None if earlier.task.agent.keyed else Put(key, encode(earlier.version))
+
+
 def with_imports(loss: Loss, tasks: Iterable[KeyValue], spans: Sequence[Span]) -> Loss:
     """Add the agents whose new entries these stored tasks would move out of the spans."""
     agents = set(loss.agents)
@@ -155,7 +205,7 @@ def with_imports(loss: Loss, tasks: Iterable[KeyValue], spans: Sequence[Span]) -
         own_first, own_end = _all(f"{ENTRIES}/{agent}\0")
         if any(first < own_end and own_first < end for first, end in spans):
             agents.add(agent)
-    return Loss(sorted(agents), loss.others)
+    return Loss(sorted(agents), loss.others, loss.rollbacks)
 
 
 def _by_program(agents: list[str]) -> collections.Counter[str]:

@@ -20,11 +20,11 @@ from msgspec.structs import replace
 
 from muster_protocol.store import commands as c
 from muster_protocol.store.deletions import TASKS
-from muster_protocol.store.losses import Loss, with_imports
+from muster_protocol.store.losses import UNDO, Loss, with_imports
 from muster_protocol.store.pages import PAGED, Span
 from muster_protocol.store.registry import Registry
 from muster_protocol.store.tables import end_of
-from muster_protocol.store.usage import ENTRIES, STATES, owner_of
+from muster_protocol.store.usage import ENTRIES, STATES, owner_of, summary_of
 
 
 class Replay(Registry):
@@ -34,6 +34,11 @@ class Replay(Registry):
         super().__init__()
         self._spans: Sequence[Span] = ()
         self._loss = Loss()
+        self._first_revision = 0
+        self._replaced: set[str] = set()
+        """The states of the agents whose earlier data the log has discarded."""
+        self._purged: set[str] = set()
+        """The prefixes of which it has deleted all keys."""
         self._has_lost_state: dict[str, bool] = {}
         """By the key of each state that the log has written into a span: whether it had existed."""
         self._lost_bytes = 0
@@ -61,13 +66,14 @@ class Replay(Registry):
         sizes = collections.Counter(self.usage.programs)
         self._loss = self.paged.loading(lambda: self.drop_spans(spans))
         self._spans = spans
+        self._first_revision = self.revision
         self._lost_bytes = size - self.store_bytes
         self._lost_by_program = sizes - collections.Counter(self.usage.programs)
 
     @property
     def loss(self) -> Loss:
         """The agents that must be marked. One that had left no trace may have a state again, but
-        lacks its earlier entries."""
+        lacks its earlier entries. One that was imported, reset or removed since lacks nothing."""
         returned = {
             key.removeprefix(STATES)
             for key, had_existed in self._has_lost_state.items()
@@ -75,7 +81,16 @@ class Replay(Registry):
         }.difference(self._loss.agents)
         counts = collections.Counter(agent.partition("/")[0] for agent in returned)
         others = collections.Counter(self._loss.others) - counts
-        loss = Loss([*self._loss.agents, *returned], dict(others))
+        replaced = self._replaced - self._guessed - self._doubted
+        purged = tuple(self._purged)
+        states = (STATES + agent for agent in (*self._loss.agents, *returned))
+        damaged = (key for key in states if not (key in replaced or key.startswith(purged)))
+        retained = filter(None, (self.entry(UNDO + name) for name in self._loss.rollbacks))
+        loss = Loss(
+            [key.removeprefix(STATES) for key in damaged],
+            {name: count for name, count in others.items() if f"{STATES}{name}/" not in purged},
+            [x.key.removeprefix(UNDO) for x in retained if x.revision <= self._first_revision],
+        )
         return with_imports(loss, self.entries(TASKS.removesuffix("/")), self._spans)
 
     @property
@@ -106,6 +121,7 @@ class Replay(Registry):
             self._is_guess |= has_lost_key or self._exact_until < math.inf
         elif is_done:
             self._is_guess |= self._may_be_full(keys)
+            self._note_replacements(operation, result)
         deletes_unseen = isinstance(operation, c.Purge | c.Abandon | c.DeletePrefix) or any(
             isinstance(each, c.Delete) and self._is_lost(each.key) for each in _changes(operation)
         )
@@ -114,6 +130,18 @@ class Replay(Registry):
         if self._exact_until < math.inf:
             self._note(operation, result, is_done=is_done)
         return result
+
+    def _note_replacements(self, operation: c.Operation, result: c.StoreResult) -> None:
+        """Entries mean nothing without a state, or beside a blank one."""
+        if isinstance(result, c.Deleted) and not (result.more or self._is_guess):
+            self._purged.update(_subjects(operation))
+        has_new_entries = isinstance(operation, c.BulkTransaction) and any(
+            not first and last >= "\U0010ffff" for first, last in operation.ranges
+        )
+        for key in (x.key for x in _changes(operation) if x.key.startswith(STATES)):
+            state = self.entry(key)
+            if has_new_entries or state is None or summary_of(state).is_blank:
+                self._replaced.add(key)
 
     def _decide(self, operation: c.Operation, wall: float) -> c.StoreResult:
         if not isinstance(operation, c.Put | c.Delete):

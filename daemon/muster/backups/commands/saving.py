@@ -86,6 +86,8 @@ def _create(args: argparse.Namespace, context: Context) -> BackupResult:
                 file.write(data)
         backup = m.publish(stage, manifest)
         deleted = m.prune(backup, args.keep) if args.keep else []
+    for path in m.before_losses(backup, manifest):
+        context.terminal.note(f"keeping {path}: only it may have agents that a damaged page cost")
     return BackupResult(directory=str(backup), manifest=manifest, deleted=list(map(str, deleted)))
 
 

@@ -22,7 +22,8 @@ class Contents(msgspec.Struct, frozen=True, kw_only=True):
     """`agents`: how many have a saved state. `queued`: the unfinished jobs of each queue.
     `planned`: the planned actions of each program's agents. `jobs`: the programs that run once and
     had not ended. `schedules`: those that run at their times. `sealed`: those with secret files.
-    `rollouts`: those whose newest version was on trial, or had failed."""
+    `rollouts`: those whose newest version was on trial, or had failed. `loss_revision`: when the
+    cluster last gave up agents that it could not name; 0 if it never has."""
 
     keys: int
     programs: list[str] = []
@@ -33,6 +34,7 @@ class Contents(msgspec.Struct, frozen=True, kw_only=True):
     schedules: list[str] = []
     sealed: list[str] = []
     rollouts: list[str] = []
+    loss_revision: int = 0
 
     def summary(self, *more: str) -> str:
         """Such as "3 keys, 2 programs, 1 agent, 0 queued jobs". `more`: further counts."""
@@ -107,7 +109,9 @@ def _contents(state: Registry, tally: Tally) -> Contents:
     from muster_protocol.programs.agent_names import program_of_key
     from muster_protocol.programs.records import SECRETS
     from muster_protocol.scheduler.stored import StoredReader, items
+    from muster_protocol.store.losses import UNNAMED_LOSS
 
+    loss = state.entry(UNNAMED_LOSS)
     stored = StoredReader().read(state.read, "")
     programs = programs_of(state)
     ended = {
@@ -138,4 +142,5 @@ def _contents(state: Registry, tally: Tally) -> Contents:
         ],
         sealed=[name for name in dict.fromkeys(sealed) if name in programs],
         rollouts=list(unfinished_rollouts(stored)),
+        loss_revision=loss.revision if loss else 0,
     )

@@ -222,24 +222,42 @@ def publish(stage: Path, manifest: Manifest) -> Path:
 def prune(new: Path, keep: int) -> list[Path]:
     """Delete the backups beside this one, except for the newest `keep` with it. Returns them. Those
     of other clusters stay, and an incomplete backup displaces no complete one. Neither does it
-    displace the newest copy of a part that it lacks. Errors: OSError."""
+    displace the newest copy of a part that it lacks, nor any `before_losses`. Errors: OSError."""
     manifest = read_manifest(new)
     same_kind = []
     deleted = []
     newest_with: dict[str, Path] = {}
+    for other, theirs in _beside(new, manifest):
+        newest_with |= {file: other for file in theirs.parts() if file in manifest.missing}
+        if theirs.is_complete == manifest.is_complete:
+            same_kind.append(other)
+        elif manifest.is_complete:
+            deleted.append(other)
+    surplus = same_kind[: max(0, len(same_kind) - keep + 1)]
+    spared = {*newest_with.values(), *before_losses(new, manifest)}
+    deleted = [other for other in (*deleted, *surplus) if other not in spared]
+    for other in deleted:
+        shutil.rmtree(other.rename(new.with_name(PARTIAL)))  # no half backup keeps its name
+    return deleted
+
+
+def before_losses(new: Path, manifest: Manifest) -> list[Path]:
+    """The last backups with agents that the cluster has since lost without their names. For each
+    such loss, these are the newest one with all agents, and the later ones. Errors: OSError."""
+    periods: dict[int, list[Path]] = {}
+    for other, theirs in sorted(_beside(new, manifest), key=lambda each: each[1].revision):
+        if (since := theirs.contents.loss_revision) < manifest.contents.loss_revision:
+            earlier = periods.get(since, []) if AGENTS in theirs.missing else []
+            periods[since] = [*earlier, other]
+    return [other for period in periods.values() for other in period]
+
+
+def _beside(new: Path, manifest: Manifest) -> Iterator[tuple[Path, Manifest]]:
+    """The other backups of the same cluster, the oldest first."""
     for other in backups_in(new.parent):
         try:
             theirs = read_manifest(other)
         except (StorageCorrupt, OSError):
             continue  # nobody knows whose it is, so it stays
         if other != new and theirs.cluster == manifest.cluster:
-            newest_with |= {file: other for file in theirs.parts() if file in manifest.missing}
-            if theirs.is_complete == manifest.is_complete:
-                same_kind.append(other)
-            elif manifest.is_complete:
-                deleted.append(other)
-    surplus = same_kind[: max(0, len(same_kind) - keep + 1)]
-    deleted += [other for other in surplus if other not in newest_with.values()]
-    for other in deleted:
-        shutil.rmtree(other.rename(new.with_name(PARTIAL)))  # no half backup keeps its name
-    return deleted
+            yield other, theirs

@@ -73,6 +73,6 @@ def _without(captured: Captured, spans: list[Span]) -> tuple[Captured, Loss]:
     state.paged.open_bytes_max = UNCOMMITTED_OPEN_BYTES
     loss = state.paged.loading(lambda: state.drop_spans(spans))
     loss = with_imports(loss, state.entries(TASKS.removesuffix("/")), spans)
-    state.mark_incomplete(loss.agents)
+    state.mark_incomplete(loss)
     state.record_loss(loss, state.written_wall)
     return state.capture(), loss

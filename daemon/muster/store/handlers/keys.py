@@ -206,7 +206,7 @@ class StoreHandlers(Handlers[StoreAccess]):
             while part := await voter.pager.stored.run_for_client(lambda: next(slices, b"")):
                 count += 1
                 yield p.BackupItem(slice=part)
-        lacking = Loss(sorted(agents.union(loss.agents)), loss.others)
+        lacking = Loss(sorted(agents.union(loss.agents)), loss.others, loss.rollbacks)
         yield p.BackupItem(slices=count, lacks=described(lacking) if lacking else "")
 
     def _backup_header(self, captured: Captured, electorate: Configuration) -> p.BackupHeader:

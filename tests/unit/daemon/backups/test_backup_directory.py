@@ -14,24 +14,25 @@ from muster_protocol.errors import LocalError, StorageCorrupt
 
 
 def night(
-    directory: Path, day: int, *, is_complete: bool = True, cluster: str = "a", has="", lacks=""
+    directory: Path, day: int, *, is_complete=True, cluster="a", has="", lacks="", loss=0, agents=""
 ) -> Path:
-    """`has`, `lacks`: the blobs, one for each letter."""
+    """`has`, `lacks`: the blobs, one for each letter. `agents`: the damaged ones."""
     part = m.BlobPart(bytes=0, sha256="0" * 64, node="", wall=0.0, holds="")
     manifest = m.Manifest(
         is_complete=is_complete,
         cluster=cluster,
         label="muster",
         build="1",
-        revision=1,
+        revision=day,
         hosts=[],
-        contents=Contents(keys=0),
+        contents=Contents(keys=0, loss_revision=loss),
         store=m.Part(bytes=0, sha256="0" * 64, node="n1", wall=day * 86_400.0),
         shared=None,
         shared_keys=0,
         volumes={},
         blobs={letter * 64: part for letter in has},
-        missing={m.blob_file(letter * 64): "No space left on device" for letter in lacks},
+        missing={m.blob_file(letter * 64): "No space left on device" for letter in lacks}
+        | ({m.AGENTS: agents} if agents else {}),
         lacks=[],
     )
     with m.staged(directory) as stage:
@@ -95,6 +96,18 @@ def test_keep_deletes_no_newest_copy_of_a_part_that_the_new_backup_lacks(tmp_pat
     empty = night(tmp_path, 3, is_complete=False, lacks="ab")
     assert m.prune(empty, 1) == [older]
     assert m.prune(night(tmp_path, 4, is_complete=False, has="a", lacks="b"), 1) == [newer, empty]
+
+
+def test_keep_spares_the_last_backup_of_agents_that_have_vanished(tmp_path: Path) -> None:
+    older, last = night(tmp_path, 1), night(tmp_path, 2)
+    damaged = night(tmp_path, 3, is_complete=False, agents="3 unnamed agents of chat")
+    first = night(tmp_path, 5, loss=4)
+    assert m.prune(first, 1) == [older]
+    second = night(tmp_path, 6, loss=4)
+    assert m.prune(second, 1) == [first]
+    newest = night(tmp_path, 8, loss=7)
+    assert m.prune(newest, 1) == []
+    assert m.before_losses(newest, m.read_manifest(newest)) == [last, damaged, second]
 
 
 def test_the_doctor_wants_a_recent_and_complete_backup_of_this_cluster(tmp_path: Path) -> None:
