@@ -7,6 +7,7 @@ import os
 import shutil
 import subprocess
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import psutil
 import pytest
@@ -161,10 +162,16 @@ def test_a_dropped_table_returns_with_the_rights_and_settings_of_its_database(si
     )
 
 
+def is_load(process):
+    with contextlib.suppress(psutil.NoSuchProcess):
+        return process.name() == "pg_restore"
+    return False
+
+
 def test_an_interrupted_restore_leaves_nothing_behind(site):
-    slow = "CREATE FUNCTION slow() RETURNS bool LANGUAGE sql AS 'SELECT pg_sleep(CASE WHEN "
-    slow += "current_database() = ''saved'' THEN 0 ELSE 600 END) IS NOT NULL'"
-    site.sql(f"{slow}; CREATE TABLE t (n int CHECK (slow())); INSERT INTO t VALUES (1)", "saved")
+    slow = "CREATE FUNCTION slow(int) RETURNS bool IMMUTABLE LANGUAGE sql AS 'SELECT pg_sleep(CASE "
+    slow += "WHEN current_database() = ''saved'' THEN 0 ELSE 600 END) IS NOT NULL'"
+    site.sql(f"{slow}; CREATE TABLE t AS SELECT 1 n; CREATE INDEX ON t (slow(n))", "saved")
     site.sql("CREATE ROLE gone; ALTER TABLE t OWNER TO gone", "saved")
     at = site.now()
     site.sql("DROP TABLE t; DROP ROLE gone", "saved")
@@ -177,6 +184,8 @@ def test_an_interrupted_restore_leaves_nothing_behind(site):
         end.callback(command.kill)
         sleeping = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'PgSleep'"
         wait_for(lambda: site.sql(sleeping), 120, "the load does not begin")
+        (load,) = (x for x in psutil.Process().children(recursive=True) if is_load(x))
+        wait_for(lambda: load.status() == psutil.STATUS_STOPPED, 60, "indexes get no pauses")
         second = site.muster("postgres restore db other --as second --at", at, code=1)
         assert "another restore" in second
         meanwhile = site.now()
@@ -275,3 +284,22 @@ def test_other_servers_restore_from_the_repository_and_ask_in_case_of_doubt(site
     refusal = site.muster(f"postgres restore db other --as x {source}", code=1)
     assert "db-0123456789ab (damaged)" in refusal
     site.muster(f"postgres restore db other --as x {source} --stanza {stanza}")
+
+
+def test_two_databases_share_their_hosts_and_a_repository(site):
+    """The name of the second one begins like a stanza of the first."""
+    site.muster("postgres create db-2 --port 5433 --patroni-port 8009")
+    site.muster("postgres archive db-2 --to", site.repository)
+    site.muster("postgres archive db")
+    names = "db", "db-2"
+    for name in names:
+        site.muster(f"postgres add {name} twin")
+        site.muster(f"postgres psql {name} -- twin -c", f"CREATE TABLE t AS SELECT '{name}' x")
+    at = site.now()
+    with ThreadPoolExecutor() as pool:
+        lines = (f"postgres restore {name} twin --as twin_then --at" for name in names)
+        list(pool.map(site.muster, lines, [at, at]))
+    for name in names:
+        assert site.muster(f"postgres psql {name} -- twin_then -Atc", "TABLE t").strip() == name
+    for each in json.loads(site.muster("--json postgres status"))["databases"]:
+        assert each["archive"]["restorable"][-1]["until"] is None

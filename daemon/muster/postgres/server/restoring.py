@@ -40,9 +40,18 @@ from muster_protocol.units import format_size
 
 PROGRESS_INTERVAL_S: Final = 1.0
 
+BURST_S: Final = 0.25
+"""The load runs for so long at a time. Another commit may have to wait for all that it writes."""
+
 PAUSE_FACTOR: Final = 4
 PAUSE_MAX_S: Final = 10.0
-"""While commits take 10 ms, the load loses a twentieth of its speed. At 250 ms, it loses half."""
+"""While commits take 10 ms, the load loses a seventh of its speed. At 60 ms, it loses half."""
+
+GENTLE: Final = (
+    " -c wal_compression=on -c max_parallel_maintenance_workers=0 -c backend_flush_after=256kB"
+)
+"""A statement cannot be paused, because its process may hold a lock that all commits need. With
+these, the build of an index writes less WAL, and more slowly."""
 
 RESERVE_BYTES: Final = 2**30
 """A restore ends before it leaves the live server less than this, or a twentieth of the disk."""
@@ -95,6 +104,12 @@ ALTER DATABASE "{UNFINISHED}" RENAME TO :"copy";
 COMMIT;
 """  # noqa: S608 (constants)
 
+TIMED_COMMIT: Final = """
+SELECT extract(epoch FROM clock_timestamp()) AS began \\gset
+SELECT pg_logical_emit_message(true, 'muster', '');
+SELECT extract(epoch FROM clock_timestamp()) - :began;
+"""
+
 SIZE: Final = (
     "SELECT coalesce(max(pg_database_size(oid)), -1) FROM pg_database WHERE datname = :'x'"
 )
@@ -124,6 +139,7 @@ class _Restore:
         self._request = request
         self._scratch = Scratch(place)
         self._session = patient_session(place) | {"PGAPPNAME": UNFINISHED}
+        self._session["PGOPTIONS"] += GENTLE
         self._shown_at = -math.inf
 
     def run(self) -> r.Restored:
@@ -223,7 +239,8 @@ class _Restore:
             "ignore_invalid_pages": "on" if left_out else "off",  # their files have only zeros
         }
         if plan.has_target:
-            high, low = divmod(c.stop_position(plan, partial(tool.commits_in, plan.chain)), 2**32)
+            stop = c.stop_position(plan, partial(tool.commits_in, plan.chain), wall=time.time())
+            high, low = divmod(stop, 2**32)
             recovery["recovery_target_lsn"] = f"{high:X}/{low:X}"
             recovery |= {"recovery_target_inclusive": "off", "recovery_target_action": "promote"}
         total = plan.chain.last - c.number_of(backup.first) + 1
@@ -310,20 +327,19 @@ class _Restore:
             while any(each.poll() is None for each in processes):
                 self._show(name, lambda: f"{format_size(done())} of about {format_size(total)}")
                 with contextlib.suppress(subprocess.TimeoutExpired):
-                    processes[-1].wait(PROGRESS_INTERVAL_S)
+                    processes[-1].wait(BURST_S)
                 if len(processes) > 1:
-                    self._yield_to_commits(processes[0])
+                    self._yield_to_commits(processes[-1])
         return [each.returncode for each in processes], log.read_text(errors="replace")
 
-    def _yield_to_commits(self, dump: subprocess.Popen[bytes]) -> None:
-        """Other databases' commits wait behind the WAL of the load. So the dump pauses until the
-        standby has that, and then the longer, the slower this commit was."""
-        dump.send_signal(signal.SIGSTOP)
-        began = time.monotonic()
-        self._sql("SELECT pg_logical_emit_message(true, 'muster', '')")
-        pause_s = min(PAUSE_FACTOR * (time.monotonic() - began), PAUSE_MAX_S)
-        time.sleep(pause_s)  # the disks catch up
-        dump.send_signal(signal.SIGCONT)
+    def _yield_to_commits(self, load: subprocess.Popen[bytes]) -> None:
+        """Other databases' commits wait behind the WAL of the load. So that pauses until the
+        standby has it, and then the longer, the slower this commit was. To pause the dump would
+        not do, because it has ended when the indexes are built."""
+        load.send_signal(signal.SIGSTOP)
+        commit_s = max(0.0, float(self._sql(TIMED_COMMIT).split()[-1]))
+        time.sleep(min(PAUSE_FACTOR * commit_s, PAUSE_MAX_S))  # the disks catch up
+        load.send_signal(signal.SIGCONT)
 
     def _show(self, step: str, detail: Callable[[], str]) -> None:
         if time.monotonic() >= self._shown_at + PROGRESS_INTERVAL_S:

@@ -297,17 +297,22 @@ Commits = Sequence[tuple[int, float]]
 """The position and the time of each commit that begins in a segment."""
 
 
-def stop_position(plan: Plan, commits_in: Callable[[int], Commits]) -> int:
+def stop_position(plan: Plan, commits_in: Callable[[int], Commits], *, wall: float) -> int:
     """The replay ends before the first record from this position on: right after the last commit up
     to the target. PostgreSQL's own `recovery_target_time` goes on until the next commit. If that
-    is the one of a `DROP DATABASE`, it has deleted the files by then."""
+    is the one of a `DROP DATABASE`, it has deleted the files by then.
+
+    The search needs rising times. So it skips commits that a wrong clock has dated before their
+    backup, or after the present `wall`. They are replayed only if a wanted one follows them.
+    """
     first = number_of(plan.backup.last) + 1
 
     @functools.cache
     def bounds(number: int) -> tuple[int, bool]:
         """The position after its last commit up to the target, or 0; and whether a later one
         follows."""
-        commits = commits_in(number)
+        newest = max(wall, plan.wall)
+        commits = [each for each in commits_in(number) if plan.backup.began <= each[1] <= newest]
         earlier = list(itertools.takewhile(lambda each: each[1] <= plan.wall, commits))
         return earlier[-1][0] + 1 if earlier else 0, len(earlier) < len(commits)
 

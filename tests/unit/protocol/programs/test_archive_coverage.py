@@ -88,7 +88,7 @@ def test_exactly_the_times_that_are_shown_can_be_restored(seed):
             commits = life.replayable(plan.backup)
             assert plan.backup.ended <= at
             end = (plan.chain.last + 1) * SIZE
-            stop = c.stop_position(plan, life.commits.get) if plan.has_target else end
+            stop = c.stop_position(plan, life.commits.get, wall=9999) if plan.has_target else end
             wanted = [each for each in commits if each[1] <= at]
             assert [each for each in commits if each[0] < stop] == wanted
             if plan.has_target and wanted:  # nothing of the next transaction, such as a DROP
@@ -208,3 +208,15 @@ def test_damaged_pages_and_a_backup_that_never_ends_are_reported():
     for days, error in ((2, ""), (4, "it does not end")):
         state.on_check(c.Coverage(backups=(backup(1),)), 0, wall=days * DAY_S)
         assert state.report.backup_error == error
+
+
+@pytest.mark.parametrize("step_s", [-DAY_S, DAY_S], ids=["back", "forward"])
+def test_commits_from_a_wrong_clock_do_not_move_the_target(step_s):
+    """The clock was wrong during two segments, wherever the search happens to look."""
+    chain = c.cover(inventory(range(1, 20), backup(1))).chains[0]
+    for wrong in range(2, 17):
+        walls = {x: x * 10 + step_s * (x - wrong in (0, 1)) for x in range(2, 20)}
+        commits = {x: [(x * SIZE + 8, wall)] for x, wall in walls.items()}
+        for number in (x for x in range(2, 19) if x - wrong not in (0, 1)):
+            plan = c.Plan(chain, chain.backups[0], number * 10 + 5, has_target=True)
+            assert c.stop_position(plan, commits.get, wall=500) == number * SIZE + 9
