@@ -37,8 +37,10 @@ class Replay(Registry):
         self._first_revision = 0
         self._replaced: set[str] = set()
         """The states of the agents whose earlier data the log has discarded."""
-        self._purged: set[str] = set()
-        """The prefixes of which it has deleted all keys."""
+        self._deleted: set[str] = set()
+        """The states that it has deleted without their entries."""
+        self._purged: tuple[str, ...] = ()
+        """The prefixes with lost keys, of which it has deleted all keys."""
         self._has_lost_state: dict[str, bool] = {}
         """By the key of each state that the log has written into a span: whether it had existed."""
         self._lost_bytes = 0
@@ -81,13 +83,10 @@ class Replay(Registry):
         }.difference(self._loss.agents)
         counts = collections.Counter(agent.partition("/")[0] for agent in returned)
         others = collections.Counter(self._loss.others) - counts
-        replaced = self._replaced - self._guessed - self._doubted
-        purged = tuple(self._purged)
-        states = (STATES + agent for agent in (*self._loss.agents, *returned))
-        damaged = (key for key in states if not (key in replaced or key.startswith(purged)))
+        purged = self._purged
         retained = filter(None, (self.entry(UNDO + name) for name in self._loss.rollbacks))
         loss = Loss(
-            [key.removeprefix(STATES) for key in damaged],
+            [x for x in (*self._loss.agents, *returned) if not self._is_replaced(x)],
             {name: count for name, count in others.items() if f"{STATES}{name}/" not in purged},
             [x.key.removeprefix(UNDO) for x in retained if x.revision <= self._first_revision],
         )
@@ -132,16 +131,27 @@ class Replay(Registry):
         return result
 
     def _note_replacements(self, operation: c.Operation, result: c.StoreResult) -> None:
-        """Entries mean nothing without a state, or beside a blank one."""
+        """A save that makes a state blank, or deletes it, also discards the entries."""
         if isinstance(result, c.Deleted) and not (result.more or self._is_guess):
-            self._purged.update(_subjects(operation))
+            new = (x for x in _subjects(operation) if x not in self._purged)
+            self._purged += tuple(filter(self._has_lost_keys, new))
         has_new_entries = isinstance(operation, c.BulkTransaction) and any(
             not first and last >= "\U0010ffff" for first, last in operation.ranges
         )
         for key in (x.key for x in _changes(operation) if x.key.startswith(STATES)):
             state = self.entry(key)
-            if has_new_entries or state is None or summary_of(state).is_blank:
+            if isinstance(operation, c.Delete):
+                self._deleted.add(key)
+            elif has_new_entries or state is None or summary_of(state).is_blank:
                 self._replaced.add(key)
+
+    def _is_replaced(self, agent: str) -> bool:
+        key = STATES + agent
+        is_certain = key not in self._guessed and key not in self._doubted
+        knows_state = not self._is_lost(key) or (is_certain and key in self._deleted)
+        is_emptied = f"{ENTRIES}{agent}\0".startswith(self._purged)
+        knows_entries = is_emptied or not self._lacks_entries(key)
+        return (knows_state and knows_entries) or (is_certain and key in self._replaced)
 
     def _decide(self, operation: c.Operation, wall: float) -> c.StoreResult:
         if not isinstance(operation, c.Put | c.Delete):
@@ -222,11 +232,14 @@ class Replay(Registry):
         )
 
     def _lacks_entries(self, state: str) -> bool:
-        prefix = f"{ENTRIES}{state.removeprefix(STATES)}\0"
+        return self._has_lost_keys(f"{ENTRIES}{state.removeprefix(STATES)}\0")
+
+    def _has_lost_keys(self, prefix: str) -> bool:
         return any(first < end_of(prefix) and prefix < end for first, end in self._spans)
 
     def _is_lost(self, key: str) -> bool:
-        return key.startswith(PAGED) and any(first <= key < end for first, end in self._spans)
+        may_be_lost = key.startswith(PAGED) and not key.startswith(self._purged)
+        return may_be_lost and any(first <= key < end for first, end in self._spans)
 
 
 def _changes(operation: c.Operation) -> list[c.Put | c.Delete]:
