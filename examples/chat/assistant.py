@@ -70,10 +70,11 @@ class Chat(muster.Agent):
         async for item in self.answer(user_prompt=text):
             yield item
 
-    @muster.action(durable=True, timeout_s=300.0)
+    @muster.action(durable=True, refuse_while_parked=True, timeout_s=300.0)
     async def approve(self, call: str, allow: bool = True) -> AsyncIterator[str | Json]:
         """Decides about all pending tool calls. `call` is the id of one of them, so that a second
-        click cannot approve later ones."""
+        click cannot approve later ones. If this turn is parked, the calls stay pending although
+        the mail may be sent, so no other decision may begin."""
         if call not in self.state.pending:
             raise muster.Refused("not-pending", f"{call} does not wait for an approval")
         decisions = DeferredToolResults(approvals=dict.fromkeys(self.state.pending, allow))

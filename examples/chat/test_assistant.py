@@ -77,6 +77,30 @@ def test_an_approval_sends_one_mail_whenever_the_host_dies(save):
     simulate(scenario)
 
 
+def test_a_parked_approval_is_neither_repeated_nor_denied(monkeypatch):
+    answer = Chat.answer
+
+    async def failing_answer(self, **request):
+        async for item in answer(self, **request):
+            yield item
+        raise ConnectionError("the mail is sent, but its turn fails")
+
+    async def scenario():
+        async with Cluster(Chat, Mails) as cluster:
+            anna = cluster.agent("chat", "anna", timeout_s=600)
+            (call,) = await turn(anna, Chat.say, "mail")
+            monkeypatch.setattr(Chat, "answer", failing_answer)
+            with pytest.raises(muster.Refused, match="is parked"):
+                await turn(anna, Chat.approve, call["id"])
+            monkeypatch.setattr(Chat, "answer", answer)
+            for allow in (True, False):
+                with pytest.raises(muster.Refused, match="is parked"):
+                    await turn(anna.request(f"click {allow}"), Chat.approve, call["id"], allow)
+            assert await mails(cluster) == 1
+
+    simulate(scenario)
+
+
 def test_an_answer_that_is_cut_off_begins_again(model):
     async def scenario():
         async with Cluster(Chat) as cluster:

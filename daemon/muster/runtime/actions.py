@@ -363,6 +363,7 @@ class Action:
     """Its author has set `retries`, so they also limit the tries of a planned action."""
     durable: bool = False
     """It is a turn with saved steps (`_saved_steps`), and only its journal allows a repetition."""
+    refuse_while_parked: bool = False
 
     def __post_init__(self) -> None:
         is_async = inspect.iscoroutinefunction(inspect.unwrap(self.function))
@@ -486,6 +487,7 @@ class Options(TypedDict, total=False):
     read_only: bool
     exclusive: bool
     durable: bool
+    refuse_while_parked: bool
     threads: int | None
     batch: Batch | None
 
@@ -524,6 +526,7 @@ def action(
     read_only: bool = False,
     exclusive: bool = False,
     durable: bool = False,
+    refuse_while_parked: bool = False,
     threads: int | None = None,
     batch: Batch | None = None,
 ) -> Any:
@@ -567,6 +570,8 @@ def action(
     - `durable`: this `async` method is a durable turn. It is `exclusive`, and outlives its caller
       and its host. It is retried after any error but its own refusal, by default five times, and
       each attempt reuses the results of `muster.step`. Then it waits for `muster state retry`.
+    - `refuse_while_parked`: while a turn of this durable action waits for that, its agent begins no
+      new one. Use it if the state decides whether to pay, because a parked turn has not changed it.
     - `threads`: this plain `read_only` method is an *inference action*. It runs in so many threads
       of its own, which all agents of the process share, and may block. Calls wait for a thread in
       order of arrival. `timeout_s` counts from the start of the method.
@@ -580,7 +585,8 @@ def action(
 
     Errors: UsageError if `params` is given without `name`, or if `exclusive` is given for anything
     but an `async` method, or with `read_only`; if `threads` or `batch` is given for anything but a
-    plain `read_only` method; if `durable` is given with `ends_with_call` or `retry_on`.
+    plain `read_only` method; if `durable` is given with `ends_with_call` or `retry_on`, or
+    `refuse_while_parked` without `durable`.
     """
     assert timeout_s > 0
     assert retries is None or retries >= 0
@@ -597,6 +603,8 @@ def action(
             _check_turn(function, "durable" if durable else "exclusive", name, read_only=read_only)
         if durable:
             _check_durable(function, ends_with_call=ends_with_call, retry_on=retry_on)
+        elif refuse_while_parked:
+            raise UsageError(f"{function.__qualname__} has refuse_while_parked: add durable=True")
         own_threads = checked_threads(function, threads, batch, is_allowed=read_only and not name)
         declared = Action(
             name=name,
@@ -611,6 +619,7 @@ def action(
             read_only=read_only,
             exclusive=exclusive or durable,
             durable=durable,
+            refuse_while_parked=refuse_while_parked,
             ends_with_call=ends_with_call or own_threads > 0,  # nobody else needs its result
             asyncio=asyncio,
             threads=own_threads,

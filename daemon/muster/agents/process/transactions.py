@@ -169,9 +169,8 @@ class Transactions:
         """An `async` action, as it is saved before it begins. `params`: with all defaults, for the
         action that may have to follow a step. `retention_s`: of a durable turn's receipt."""
         if (declared := self._agent.action(planned.timer.action)).durable:
-            if not (planned.turn or self.saves_turns()):
-                needed = features.DURABLE_TURNS.cluster_version
-                raise Refused("unsupported", f"a durable turn needs cluster version {needed}")
+            if not planned.turn:
+                self._check_new_turn(declared)
             arguments = arguments_digest(declared, params)
             wall = self._wall()
             self._journal.begin(turn_of(planned), arguments, retention_s=retention_s, wall=wall)
@@ -188,6 +187,16 @@ class Transactions:
             if self._plans.fits(begun):
                 return begun
         return replace(planned, tries=0) if planned.tries else planned
+
+    def _check_new_turn(self, declared: Action) -> None:
+        """Errors: Refused if no durable turn of this action may begin now."""
+        if not self.saves_turns():
+            needed = features.DURABLE_TURNS.cluster_version
+            raise Refused("unsupported", f"a durable turn needs cluster version {needed}")
+        for earlier in self._plans.records() if declared.refuse_while_parked else ():
+            if earlier.turn == DURABLE and earlier.timer.action == declared.name:
+                fix = f"continue it with `muster state retry {self._agent.name}`"
+                raise Refused("gave-up", f"an earlier turn of {declared.name} is parked: {fix}")
 
     def _recorded(self, effect: Caused, started_ids: list[str]) -> Caused:
         """Record the action that this effect starts, if it has to survive the death of its host: a
