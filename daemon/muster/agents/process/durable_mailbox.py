@@ -423,10 +423,11 @@ class DurableMailbox:
 
     def _reset(self, now: float, *, keeps_receipts: bool) -> tuple[Effect, ...]:
         """Give the agent its initial state, without entries and planned actions. Without its
-        receipt, a repeated request would run again."""
+        receipt, a repeated request would run again. Parked turns stay with the receipts, because
+        they may have paid."""
         turns = self.turns.planned()
         self._state.restore(self._blank)
-        self.plans.rebuild((), now)
+        self.plans.rebuild([turn.saved() for turn in turns if keeps_receipts], now)
         answers = self.turns.drop(turns)
         if keeps_receipts and self._entries.hidden:
             self._entries.delete_range(FIRST_KEY, None)

@@ -3,7 +3,7 @@
 A turn is a planned action (`agents.planned`) with a journal (`agents.journal`). Both are saved
 before it begins, so the turn needs neither its caller nor its host.
 
-    an attempt ends ─▶ it has returned or refused ─▶ its receipt has the outcome
+    an attempt ends ─▶ it has returned, or refused without an effect ─▶ its receipt has the outcome
                     ├▶ its agent stops ─▶ it runs again, and this attempt does not count
                     ├▶ it has failed ─▶ it runs again after its backoff
                     └▶ no attempt is left, or none can help ─▶ it is parked, or `failures` runs
@@ -317,14 +317,17 @@ class DurableTurns:
         return effects
 
     def _give_up(self, planned: PlannedAction, event: ActionFailed, now: float) -> Effects:
-        """The turn frees the agent. It is parked, unless it has refused or `failures` follows."""
+        """The turn frees the agent. It is parked, unless `failures` follows, or it has refused
+        before any step could have an effect. Only the journal knows of such an effect."""
         error = event.error
         steps = {name: step.state for name, step in self._journal.steps(turn_of(planned)).items()}
         last = failure(error)
         outcome = replace(last, why=last.why[:ERROR_CHARS_MAX])
-        if is_answer := is_own_refusal(error):
+        has_no_effect = all(state == "refused" for state in steps.values())
+        is_answer = is_own_refusal(error) and (has_no_effect or self._agent.is_step(event.action))
+        if is_own_refusal(error):
             self._answered = planned.id
-        else:
+        if not is_answer:
             reason = error.reason if isinstance(error, BrokenTurn) else "gave-up"
             outcome = CallOutcome(refusal=reason, why=f"{outcome.why} ({_summary(steps)})")
         handler = self._handler(planned, dataclasses.replace(event, steps=steps))
