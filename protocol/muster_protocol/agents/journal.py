@@ -73,6 +73,7 @@ TRIM_INTERVAL: Final = EXPIRY_BATCH // 2
 """After so many new ones, the oldest of too many are deleted. Finding those reads all."""
 
 _CHOSEN: Final = "request-"
+_ORIGIN_CHARS: Final = 8
 _STEP_CALLS: Final = RECEIPTS + "call-"
 
 
@@ -104,7 +105,8 @@ class Receipt(msgspec.Struct, frozen=True, omit_defaults=True):
     """A turn that has begun. `arguments`: the digest of its action and arguments. `retention_s`: 0
     if nobody has called it. Once it `has_ended`, `outcome` is its encoded `CallOutcome`, and
     `items` those of its stream. Both are empty if they did not fit. `sent`: `digest_as_sent` of
-    its first call."""
+    its first call. `origin`: the name that its agent had when it began. Its ids and keys are
+    derived from that, so an import into another class does not change them."""
 
     arguments: str
     retention_s: float
@@ -113,6 +115,7 @@ class Receipt(msgspec.Struct, frozen=True, omit_defaults=True):
     outcome: bytes = b""
     items: tuple[bytes, ...] = ()
     sent: str = ""
+    origin: str = ""
 
 
 _STEPS: Final[Decoder[SavedStep]] = Decoder(SavedStep)
@@ -137,12 +140,10 @@ def digest_as_sent(call: AgentCall) -> str:
     return hashlib.blake2b(encode((call.action, call.params)), digest_size=16).hexdigest()
 
 
-def call_id_of(call: AgentCall) -> str:
-    """The id of the planned action that this call of a durable turn starts, or has started. It
-    serves as an idempotency key, and several agents may get the same request id."""
+def _call_id(call: AgentCall, origin: str) -> str:
     if not call.request_id:
         return f"{call.session}-{call.request}"
-    return _CHOSEN + digest((key_of(call.agent), call.request_id))
+    return _CHOSEN + digest(origin)[:_ORIGIN_CHARS] + digest((key_of(call.agent), call.request_id))
 
 
 def retention_of(call_id: str) -> float:
@@ -151,7 +152,9 @@ def retention_of(call_id: str) -> float:
 
 
 def turn_of_call(call_id: str) -> str:
-    """The name of a called turn in the journal."""
+    """The name of a called turn in the journal. It does not depend on the turn's origin."""
+    if call_id.startswith(_CHOSEN):
+        call_id = call_id[len(_CHOSEN) + _ORIGIN_CHARS :]
     return hashlib.blake2b(call_id.encode(), digest_size=16).hexdigest()
 
 
@@ -183,8 +186,11 @@ def check_entry(key: str, value: bytes) -> bool:
 class Journal:
     """The journal of one agent. Its changes belong to the present event of the `Entries`."""
 
-    def __init__(self, entries: Entries, planned_turns: Callable[[], Container[str]]) -> None:
-        """`planned_turns`: returns those whose receipts must stay."""
+    def __init__(
+        self, agent: str, entries: Entries, planned_turns: Callable[[], Container[str]]
+    ) -> None:
+        """`agent`: its name. `planned_turns`: returns those whose receipts must stay."""
+        self._agent = agent
         self._entries = entries
         self._planned_turns = planned_turns
         self._first_expiry = math.inf
@@ -196,6 +202,16 @@ class Journal:
         data = self._entries.hidden.get(RECEIPTS + turn)
         return None if data is None else _RECEIPTS.decode(data)
 
+    def origin(self, turn: str) -> str:
+        """As in `Receipt`, also for a turn that has yet to begin."""
+        receipt = self.receipt(turn)
+        return receipt.origin if receipt else self._agent
+
+    def call_id(self, call: AgentCall) -> str:
+        """The id of the planned action that this call of a durable turn starts, or has started. It
+        serves as an idempotency key, and several agents may get the same request id."""
+        return _call_id(call, self.origin(turn_of_call(_call_id(call, self._agent))))
+
     def steps(self, turn: str) -> dict[str, SavedStep]:
         return steps_in(self._entries.hidden, turn)
 
@@ -204,7 +220,8 @@ class Journal:
     ) -> None:
         """An attempt begins. Errors: TooLarge if the agent has no space for a new receipt."""
         if RECEIPTS + turn not in self._entries:
-            receipt = Receipt(arguments, retention_s, wall + RETENTION_S, sent=sent)
+            expiry = wall + RETENTION_S
+            receipt = Receipt(arguments, retention_s, expiry, sent=sent, origin=self._agent)
             self._put(RECEIPTS + turn, receipt)
 
     def put_step(self, turn: str, name: str, step: SavedStep) -> None:
@@ -230,8 +247,8 @@ class Journal:
         if not (begun.retention_s or is_parked):
             del self._entries[RECEIPTS + turn]
             return
-        ended = Receipt(begun.arguments, begun.retention_s, wall + begun.retention_s, True)
-        ended = replace(ended, sent=begun.sent)
+        expiry = wall + begun.retention_s
+        ended = replace(begun, expires_wall=expiry, has_ended=True, outcome=b"", items=())
         self._entries[RECEIPTS + turn] = encode(ended)
         if len(outcome) + sum(map(len, items)) <= OUTCOME_BYTES_MAX:
             whole = replace(ended, outcome=outcome, items=items)

@@ -61,7 +61,7 @@ from muster.runtime.mailbox import TIMERS_MAX, TimerHeap
 from muster.runtime.tracing import as_cause
 from muster_protocol.agents.entries import ENTRIES_BYTES_MAX, ENTRIES_MAX, FIRST_KEY, SaveBegins
 from muster_protocol.agents.gate import Gate
-from muster_protocol.agents.journal import Journal, call_id_of, turn_of
+from muster_protocol.agents.journal import Journal, turn_of
 from muster_protocol.agents.linger import Linger, LingerEnds
 from muster_protocol.agents.link import (
     AgentCall,
@@ -145,7 +145,9 @@ class DurableMailbox:
             in_flight=self.in_flight,
             wall=wall,
         )
-        self._journal = Journal(self._entries, lambda: {*map(turn_of, self.turns.planned())})
+        self._journal = Journal(
+            agent.name, self._entries, lambda: {*map(turn_of, self.turns.planned())}
+        )
         transactions = self.transactions = Transactions(
             agent,
             calls,
@@ -295,7 +297,7 @@ class DurableMailbox:
         a chain have the same `call_id`, and each makes calls of its own."""
         planned = self.plans.get(call_id)
         if planned is not None and planned.turn == DURABLE:  # its caller may have chosen the id
-            return f"{self.agent.name}/{planned.own_id}"
+            return f"{self._journal.origin(turn_of(planned))}/{planned.own_id}"
         return call_id if planned is None else planned.own_id
 
     def end(self) -> None:
@@ -489,7 +491,7 @@ class DurableMailbox:
             return self._run(Asked(request, Invoke(call.action, params, call_id(call)), cause), now)
         if (answers := self.turns.admit(call, params, request)) is not None:
             return self._gated(answers)
-        invoke = Invoke(call.action, params, call_id_of(call))
+        invoke = Invoke(call.action, params, self._journal.call_id(call))
         effects = self._run(Asked(request, invoke, cause), now)
         self.turns.join(call, request)
         for repeat in self.turn.pop_repeats():

@@ -40,7 +40,6 @@ from muster_protocol.agents.entries import TooLarge
 from muster_protocol.agents.journal import (
     Journal,
     SavedStep,
-    call_id_of,
     digest_as_sent,
     retention_of,
     turn_of,
@@ -159,13 +158,13 @@ class DurableTurns:
         """Whether this call repeats a turn that is planned, or has ended."""
         if call.action not in self.names:
             return False
-        receipt = self._journal.receipt(turn_of_call(id_ := call_id_of(call)))
+        receipt = self._journal.receipt(turn_of_call(id_ := self._journal.call_id(call)))
         return self._called(id_) is not None or (receipt is not None and receipt.has_ended)
 
     def admit(self, call: AgentCall, params: Any, request: int) -> Effects | None:
         """Answer a call, or let it wait for its turn. None: it is new, and `join` follows its
         start."""
-        id_ = call_id_of(call)
+        id_ = self._journal.call_id(call)
         receipt = self._journal.receipt(turn := turn_of_call(id_))
         try:
             declared = self._agent.action(call.action)
@@ -200,7 +199,7 @@ class DurableTurns:
     def join(self, call: AgentCall, request: int) -> Effects:
         """Let a call wait for its turn, if that has begun. Earlier calls that nobody awaits any
         more give up their places."""
-        if self._called(id_ := call_id_of(call)) is None:
+        if self._called(id_ := self._journal.call_id(call)) is None:
             return ()
         if (reader := self.reader_of(call)) is not None:
             self.feed(id_).add(reader)
@@ -225,7 +224,7 @@ class DurableTurns:
         planned = self._plans.get(id_)
         assert planned is not None, "nothing removes a turn while it runs"
         turn = turn_of(planned)
-        self._log = log = _SavingLog(self._agent.name, turn, self._journal.steps(turn))
+        self._log = log = _SavingLog(self._journal.origin(turn), turn, self._journal.steps(turn))
         log.turns = self
         log.clock = clock
         self._answered = ""

@@ -538,11 +538,65 @@ async def test_a_turn_that_has_paid_and_cannot_be_saved_is_parked(world, autojum
         assert planned(cluster)[0].is_parked
 
 
-async def test_the_own_refusal_of_a_turn_is_its_answer(world, autojump_clock):
+def decline() -> None:
+    raise muster.Refused("failed", "the check has failed")
+
+
+@pytest.mark.parametrize("is_in_step", [False, True])
+async def test_a_refusal_after_a_payment_parks_the_turn(world, autojump_clock, is_in_step):
     async def body(_agent):
         world.attempts += 1
-        await world.step("check")
-        raise muster.Refused("failed", "the check has failed")
+        await world.step("pay")
+        with contextlib.suppress(*([muster.Refused] if world.attempts > 1 else [])):
+            await muster.step("check", decline) if is_in_step else decline()
+
+    async with Cluster(shop(body)) as cluster:
+        refused = await refusal(go(cluster))
+        assert (refused.reason, world.attempts) == ("gave-up", 1)
+        assert "the check has failed (done: pay). The turn is parked" in str(refused)
+        await retry(cluster)
+        await go(cluster)
+        assert cluster.state("shop", "anna").lines == ["go"]
+    assert world.bank.asked == {"pay": 1}
+
+
+async def test_a_parked_turn_can_keep_new_ones_of_its_action_from_paying(world, autojump_clock):
+    world.failures["mail"] = 1
+    kind = shop(steps(world, "pay", "mail"), retries=0, refuse_while_parked=True)
+    async with Cluster(kind) as cluster:
+        await refusal(go(cluster))
+        await cluster.kill_host()
+        for call in (go(cluster, "r2"), go(cluster, "r3", count=0), anna(cluster).call("go")):
+            assert "an earlier turn of go is parked" in str(await refusal(call))
+        await anna(cluster).call("go_later")
+        await cluster.advance(60)
+        assert world.attempts == 1
+        await anna(cluster).call(RETRY, ids=[e.id for e in planned(cluster) if e.is_parked])
+        assert await go(cluster) == [0, 1]
+        await go(cluster, "r2")  # the refusal has not used this id up
+
+
+def test_only_a_durable_turn_can_refuse_while_parked():
+    with pytest.raises(muster.UsageError, match="add durable=True"):
+        shop(None, durable=False, refuse_while_parked=True)
+
+
+async def test_an_agent_that_forgets_keeps_its_parked_turns(world, autojump_clock):
+    world.failures["mail"] = 1
+    async with Cluster(shop(steps(world, "pay", "mail"), retries=0)) as cluster:
+        await refusal(go(cluster))
+        await anna(cluster).call("leave")
+        await cluster.kill_host()
+        await retry(cluster)
+        assert await go(cluster) == [0, 1]
+    assert world.bank.asked == {"pay": 1, "mail": 2}
+
+
+@pytest.mark.parametrize("is_in_step", [False, True])
+async def test_a_refusal_before_any_effect_is_the_answer(world, autojump_clock, is_in_step):
+    async def body(_agent):
+        world.attempts += 1
+        await muster.step("check", decline) if is_in_step else decline()
 
     async with Cluster(shop(body)) as cluster:
         for _ in range(2):
@@ -719,7 +773,7 @@ async def test_turns_of_several_agents_under_one_id_are_different_calls(world, a
             for name, key in (("shop", "anna"), ("shop", "bob"), ("bar", "anna"))
         ]
         assert cluster.state("other").lines == ["+1"] * 3
-    assert ids[0] != ids[1]
+    assert len(set(ids)) == 3
 
 
 async def test_an_id_needs_a_durable_action_and_printable_text(world, autojump_clock):
@@ -947,6 +1001,30 @@ async def test_an_export_carries_receipts_and_parked_turns_even_into_another_cla
         await retry(cluster)
         assert [await go(cluster, id_) for id_ in ("r1", "r2")] == [[0, 1], [2, 3]]
     assert (world.bank.asked, world.bank.paid) == ({"pay": 2, "mail": 3}, {"pay": 2, "mail": 2})
+
+
+async def test_a_turn_keeps_its_ids_and_later_keys_under_another_name(world, autojump_clock):
+    """The old class goes on after the export."""
+    ids = set()
+
+    async def body(agent):
+        ids.add(agent.current.call_id)
+        return await steps(world, "pay", "mail")(agent)
+
+    world.failures["pay"] = 1
+    async with Cluster(shop(body, retries=0)) as cluster:
+        await refusal(go(cluster))
+        lines = [line async for line in cluster.states.export_lines("shop")]
+        [parked] = planned(cluster)
+        await retry(cluster)
+        await go(cluster)
+    async with Cluster(new=shop(body, retries=0)) as cluster:
+        await cluster.programs.stop("new")
+        await cluster.states.import_lines("new", lines)
+        await cluster.programs.start("new")
+        await cluster.agent("new", "anna").call(RETRY, ids=[parked.id])
+        assert await cluster.agent("new", "anna").request("r1").call("go") == [0, 1]
+    assert (world.bank.paid, len(ids)) == ({"pay": 1, "mail": 1}, 1)
 
 
 async def test_a_rollback_keeps_a_turn_that_has_begun_since_and_revives_none_that_has_ended(
