@@ -126,7 +126,8 @@ class AgentCaller(Agent):
         cancels during the first attempt."""
         try:
             attempts = CallAttempts(call, revision=self._store.current().revision())
-            is_plain = call.since is None and not (call.request_id and self._is_doubtful(call))
+            is_first = call.since is None and not (call.step and call.step.begun_wall)
+            is_plain = is_first and not (call.request_id and self._is_doubtful(call))
             target = self.finder.find_here(attempts) if is_plain else None
         except (Refused, UsageError):  # `call` raises it again
             target = None
@@ -178,8 +179,9 @@ class AgentCaller(Agent):
         """
         if call.request_id and self._is_doubtful(call):
             await self._check_request(call, deadline)
-        if call.since is not None and "/" not in call.agent:
-            # The caller retries it, because its daemon has ended. One instance may have run it.
+        is_repeated = call.since is not None or (call.step and call.step.begun_wall)
+        if is_repeated and "/" not in call.agent:
+            # Its caller's daemon has ended, or its step runs again. One instance may have run it.
             instances = await self.finder.instances(call.agent, deadline=deadline)
             if len(instances) > 1 and (outcome := await self._ask_any(call, deadline)) != link.NEW:
                 return outcome

@@ -548,7 +548,7 @@ class AgentProcessLink:
                     self.rights.check_call(call)
                     outcome = await self._call(call, deadline=deadline)
         except (Refused, UsageError, OutcomeUnknown, RemoteError) as error:
-            is_of_step = call.is_of_step and call.agent != link.SHARED
+            is_of_step = call.step is not None and call.agent != link.SHARED
             outcome = link.failure(_for_step(error) if is_of_step else error)
         finally:
             del self._outgoing_calls[key]

@@ -53,6 +53,8 @@ MESSAGE_CHARS_MAX: Final = 10_000
 ATTEMPT: Final = contextvars.ContextVar["Attempt | None"]("ATTEMPT", default=None)
 STEP_KEY: Final = contextvars.ContextVar("STEP_KEY", default="")
 """That of the step to which the present task belongs."""
+FIRST_RUN_WALL: Final = contextvars.ContextVar("FIRST_RUN_WALL", default=0.0)
+"""When that step ran first; 0 if it does now."""
 
 
 @overload
@@ -120,6 +122,10 @@ class StepLog:
     def is_paused(self) -> bool:
         """No further step may start."""
         return False
+
+    def wall(self) -> float:
+        """The time at which a step begins."""
+        return 0.0
 
     async def save(self, name: str, saved: SavedStep) -> None:
         """Return when the step is saved. Errors: BrokenTurn if it does not fit."""
@@ -243,6 +249,8 @@ class Attempt:
         self, name: str, arguments: str, work: Callable[[], Any], kind: Any, is_retriable: bool
     ) -> SavedStep | None:
         """Run a step that has not ended, and save it. None: it does not start."""
+        if name in self._saved:
+            FIRST_RUN_WALL.set(self._saved[name].begun_wall)
         try:
             if (begun := await self._begin(name, arguments)) is None:
                 return None
@@ -272,7 +280,8 @@ class Attempt:
         if begun is None:
             self._count += 1
             key = digest((self._log.agent, self._log.turn, name))
-            begun = self._saved[name] = SavedStep(self._count, key, arguments)
+            begun = SavedStep(self._count, key, arguments, begun_wall=self._log.wall())
+            self._saved[name] = begun
             await self._log.save(name, begun)
         return begun
 

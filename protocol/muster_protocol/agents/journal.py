@@ -34,7 +34,7 @@ from muster_protocol.agents.entries import (
     Entries,
     TooLarge,
 )
-from muster_protocol.agents.link import CALL_S_MAX, AgentCall
+from muster_protocol.agents.link import CALL_S_MAX, AgentCall, OfStep
 from muster_protocol.agents.planned import PlannedAction
 from muster_protocol.agents.state import SavedTimer
 from muster_protocol.base.wire.framing import Decoder, encode
@@ -46,6 +46,9 @@ STEPS: Final = "\x01step/"
 RETENTION_S: Final = 86_400.0
 """How long a request id is remembered after the end of its turn. Payment providers keep their
 idempotency keys for as long."""
+
+STEP_CALL_RETENTION_S: Final = 7 * 86_400.0
+"""How long the call of a step is remembered. Its turn may be parked until after the holidays."""
 
 EXPIRE: Final = "muster.receipts"
 """The action of the saved timer at which receipts expire."""
@@ -88,6 +91,7 @@ class SavedStep(msgspec.Struct, frozen=True, omit_defaults=True):
     result: bytes = b""
     refusal: tuple[str, str] | None = None
     refusal_class: str = ""
+    begun_wall: float = 0.0
 
     @property
     def has_ended(self) -> bool:
@@ -106,7 +110,8 @@ class Receipt(msgspec.Struct, frozen=True, omit_defaults=True):
     if nobody has called it. Once it `has_ended`, `outcome` is its encoded `CallOutcome`, and
     `items` those of its stream. Both are empty if they did not fit. `sent`: `digest_as_sent` of
     its first call. `origin`: the name that its agent had when it began. Its ids and keys are
-    derived from that, so an import into another class does not change them."""
+    derived from that, so an import into another class does not change them. `place`: as in
+    `OfStep`, if a step has made the call."""
 
     arguments: str
     retention_s: float
@@ -116,6 +121,7 @@ class Receipt(msgspec.Struct, frozen=True, omit_defaults=True):
     items: tuple[bytes, ...] = ()
     sent: str = ""
     origin: str = ""
+    place: str = ""
 
 
 _STEPS: Final[Decoder[SavedStep]] = Decoder(SavedStep)
@@ -216,13 +222,20 @@ class Journal:
         return steps_in(self._entries.hidden, turn)
 
     def begin(
-        self, turn: str, arguments: str, *, retention_s: float, wall: float, sent: str = ""
+        self,
+        turn: str,
+        arguments: str,
+        *,
+        retention_s: float,
+        wall: float,
+        sent: str = "",
+        place: str = "",
     ) -> None:
         """An attempt begins. Errors: TooLarge if the agent has no space for a new receipt."""
         if RECEIPTS + turn not in self._entries:
             expiry = wall + RETENTION_S
             receipt = Receipt(arguments, retention_s, expiry, sent=sent, origin=self._agent)
-            self._put(RECEIPTS + turn, receipt)
+            self._put(RECEIPTS + turn, replace(receipt, place=place))
 
     def put_step(self, turn: str, name: str, step: SavedStep) -> None:
         """Errors: TooLarge, which changes nothing."""
@@ -277,12 +290,30 @@ class Journal:
         data = self._entries.hidden.get(_STEP_CALLS + request_id)
         return None if data is None else _RECEIPTS.decode(data)
 
-    def end_call(self, request_id: str, outcome: bytes, *, wall: float) -> None:
-        """Record that a call is done. `outcome`: b"" if it is too large."""
+    def why_doubtful(self, step: OfStep, *, wall: float) -> str:
+        """Why a call without a receipt may have been done by an earlier run of its step; "" if it
+        has not. This reads all receipts, but few steps run again."""
+        hidden = self._entries.hidden
+        receipts = {key: _RECEIPTS.decode(hidden[key]) for key in hidden if key.startswith(RECEIPTS)}
+        if any(receipt.place == step.place for receipt in receipts.values()):
+            return "an earlier run of this step has made the call with other arguments"
+        expiries = [each.expires_wall for key, each in receipts.items() if key.startswith(_STEP_CALLS)]
+        kept_from = min(expiries) if len(expiries) >= STEP_CALLS_MAX else wall
+        if step.begun_wall + STEP_CALL_RETENTION_S < max(wall, kept_from):
+            return "the agent has forgotten whether an earlier run of this step has made the call"
+        return ""
+
+    def drop_call(self, request_id: str) -> None:
+        """The action of a call has not begun after all."""
+        del self._entries[_STEP_CALLS + request_id]
+
+    def put_call(self, request_id: str, place: str, outcome: bytes | None, *, wall: float) -> None:
+        """Record a call. `outcome`: None if its action begins now; b"" if it is too large."""
         has_space = self._entries.size < ENTRIES_BYTES_MAX // 2
         bytes_max = STEP_CALL_BYTES_MAX if has_space else SMALL_REPLY_BYTES_MAX
-        kept = outcome if len(outcome) <= bytes_max else b""
-        receipt = Receipt("", RETENTION_S, wall + RETENTION_S, True, kept)
+        kept = outcome if outcome and len(outcome) <= bytes_max else b""
+        expiry = wall + STEP_CALL_RETENTION_S
+        receipt = Receipt("", STEP_CALL_RETENTION_S, expiry, outcome is not None, kept, place=place)
         self._entries[_STEP_CALLS + request_id] = encode(receipt)
         self._first_expiry = min(self._first_expiry, receipt.expires_wall)
         self._calls_until_trim -= 1

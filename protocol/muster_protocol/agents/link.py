@@ -101,6 +101,14 @@ def failure(error: Exception) -> CallOutcome:
 NEW: Final = CallOutcome(refusal="new", why="the agent has not got this call")
 
 
+class OfStep(msgspec.Struct, frozen=True, array_like=True):
+    """A saved step makes this call. `place`: the same for the n-th call of one action in each run
+    of the step, whatever its arguments. `begun_wall`: when the step ran first; 0 if it does now."""
+
+    place: Annotated[str, msgspec.Meta(max_length=32)]
+    begun_wall: float = 0.0
+
+
 class AgentCall(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """Do this action. `agent`: its full name. From a caller to its own daemon: as users call it
     (`agent_names`). `params`: an encoded mapping. `is_text`: its values are strings from a command
@@ -117,7 +125,7 @@ class AgentCall(msgspec.Struct, frozen=True, array_like=True, tag=1):
     which gives it its place among the waiting calls; None from an earlier release.
     `trace_context`: of the caller's span (`agents.trace_context`). `request_id`: the digest of the
     id that the caller has chosen for a durable turn. Any other action refuses it, or ignores it if
-    `id_is_optional`. `is_of_step`: a saved step makes the call, so any action keeps a receipt."""
+    `id_is_optional`. `step`: a saved step makes the call, so any action keeps a receipt."""
 
     number: UInt
     agent: CalledName
@@ -141,7 +149,7 @@ class AgentCall(msgspec.Struct, frozen=True, array_like=True, tag=1):
     trace_context: str = ""
     request_id: Annotated[str, msgspec.Meta(max_length=32)] = ""
     id_is_optional: bool = False
-    is_of_step: bool = False
+    step: OfStep | None = None
 
 
 def trace_of(call: AgentCall) -> str:

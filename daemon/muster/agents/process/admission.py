@@ -7,7 +7,7 @@ The first rule that applies:
 3. There is no capacity: it is deferred, and its caller tries again.
 4. It is new, and gets no slot yet: it waits in the `SlotQueue`.
 5. It has started a step that is still planned: its caller waits for the end of that.
-6. The gate knows its reply, or that it may have been done: it gets that answer again.
+6. The gate or `StepCalls` knows its reply, or that it may have been done: it gets that answer.
 7. It is new, and the agent runs it.
 
 A call that repeats a durable turn skips the rules 4 to 6: `DurableTurns` answers it.
@@ -54,8 +54,10 @@ class Admission:
         planned_ids: Container[str],
         look_up: Callable[[CallId], Recorded],
         join_step: Callable[[str, str, int], bool],
+        reply_for_step: Callable[[AgentCall], bytes | None],
     ) -> None:
-        """`look_up`: as `Gate.look_up`. `join_step`: as in `EventRunner`."""
+        """`look_up`: as `Gate.look_up`. `join_step`: as in `EventRunner`. `reply_for_step`: as
+        `StepCalls.repeated_reply`."""
         self._agent = agent
         self._calls = calls
         self._calls_max = calls_max
@@ -63,6 +65,7 @@ class Admission:
         self._planned_ids = planned_ids
         self._look_up = look_up
         self._join_step = join_step
+        self._reply_for_step = reply_for_step
         self.waited_s: Callable[[Respond], float] = lambda _: 0.0
         """For how long this caller's call has been in the process."""
         self.repeats_turn: Callable[[AgentCall], bool] | None = None
@@ -79,6 +82,9 @@ class Admission:
         id_ = CallId(call.session, call.request, call.since)
         repeats_turn = self.repeats_turn is not None and self.repeats_turn(call)
         recorded = None if repeats_turn else self._look_up(id_)
+        has_answer = isinstance(recorded, SavedReply) and recorded.result is not None
+        if call.step is not None and not has_answer and (kept := self._reply_for_step(call)):
+            recorded = SavedReply(call.request, 0.0, kept)
         is_new = recorded is None and not repeats_turn
         outcome = self._immediate_outcome(call, caller, is_new=is_new)
         if outcome is not None:
@@ -90,7 +96,6 @@ class Admission:
             return None
         request = self._calls.open(id_, caller, call)
         is_retry = call.since is not None
-        has_answer = isinstance(recorded, SavedReply) and recorded.result is not None
         if is_retry and not has_answer and self._join_step(call_id(call), call.action, request):
             return None
         return Admitted(request, recorded)

@@ -37,7 +37,7 @@ from muster.client.bursts import Age, Bursts
 from muster.client.errors import TimedOut
 from muster.client.large_calls import ChunkedCall, arguments
 from muster.client.streamed_calls import LEAVE_TIMEOUT_S, StreamedCall
-from muster.runtime._saved_steps import STEP_KEY
+from muster.runtime._saved_steps import FIRST_RUN_WALL, STEP_KEY
 from muster.runtime.actions import NO_OTHERS, OtherAgent, OtherAgents, checked_timeout
 from muster.runtime.asyncio_actions import in_trio
 from muster.runtime.tracing import TRACE
@@ -51,6 +51,7 @@ from muster_protocol.agents.link import (
     CallOutcome,
     Ending,
     Message,
+    OfStep,
     SaveState,
     StateSaved,
     as_try,
@@ -84,6 +85,9 @@ knows it already, need one round."""
 SendCall = Callable[[AgentCall], Awaitable[Ending]]
 """Sends a call, and waits for its reply."""
 
+_Origin = tuple[str, OfStep | None]
+"""The id from which that of a call is derived, and the saved step that makes the call."""
+
 
 class AgentClient(OtherAgents):
     """The other agents, as one action of an agent sees them."""
@@ -106,12 +110,18 @@ class AgentClient(OtherAgents):
         self._id = call_id or os.urandom(16).hex()
         self._call_counts: Counter[tuple[str, bytes]] = Counter()
         """The calls of this try, by their origins and digests."""
+        self._step_call_counts: Counter[tuple[str, str, str]] = Counter()
+        """The calls of each saved step, by agent and action."""
         self._bursts = Bursts(TrioBackend(None))
 
-    def _origin(self) -> str:
-        """The id from which that of a call is derived. A saved step numbers its own calls, because
-        a rerun skips those of finished steps. Call this in the action's own task."""
-        return STEP_KEY.get() or self._id
+    def _origin(self, name: str, action: str) -> _Origin:
+        """A saved step numbers its own calls, because a rerun skips those of finished steps. Call
+        this in the action's own task, where they come in order."""
+        if not (key := STEP_KEY.get()):
+            return self._id, None
+        self._step_call_counts[key, name, action] += 1
+        place = encode((key, name, action, self._step_call_counts[key, name, action]))
+        return key, OfStep(hashlib.blake2b(place, digest_size=8).hexdigest(), FIRST_RUN_WALL.get())
 
     def agent(self, name: str, key: str = "", *, timeout_s: float | None = None) -> OtherAgent:
         """An agent of this cluster."""
@@ -145,12 +155,12 @@ class AgentClient(OtherAgents):
     ) -> Any:
         """Call an agent. A large reply may be a `Payload`."""
         with _spans.NO_SPAN if name == SHARED else _spans.of_call(name, action) as span:
-            call = functools.partial(self._call, self._origin())
+            call = functools.partial(self._call, self._origin(name, action))
             return await in_trio(call, name, action, params, span.context, timeout_s)
 
     async def _call(
         self,
-        origin: str,
+        origin: _Origin,
         name: str,
         action: str,
         params: dict[str, Any],
@@ -169,7 +179,8 @@ class AgentClient(OtherAgents):
     def stream(self, name: str, called: Called, timeout_s: float) -> AsyncGenerator[Any]:
         """Errors: as `call`."""
         payload = arguments(name, called.name, called.params, copy=False)
-        session, send = self._begin(self._origin(), name, called.name, payload, timeout_s)
+        origin = self._origin(name, called.name)
+        session, send = self._begin(origin, name, called.name, payload, timeout_s)
 
         async def request(step: Step) -> CallOutcome:
             try:
@@ -195,7 +206,7 @@ class AgentClient(OtherAgents):
 
     def _begin(
         self,
-        origin: str,
+        origin: _Origin,
         name: str,
         action: str,
         payload: bytes | payloads.Payload,
@@ -207,16 +218,17 @@ class AgentClient(OtherAgents):
         for part in rest:
             whole.update(part)
         digest = whole.digest()
-        self._call_counts[origin, digest] += 1
+        origin_id, of_step = origin
+        self._call_counts[origin_id, digest] += 1
         if self._above.count(digest) >= CIRCLES_MAX:
             raise Refused("circle", f"{name} {action} waits for itself: agents call in a circle")
-        id_ = encode((origin, digest, self._call_counts[origin, digest]))
+        id_ = encode((origin_id, digest, self._call_counts[origin_id, digest]))
         session = hashlib.blake2b(id_, digest_size=16).hexdigest()
 
         async def send(step: Step) -> CallOutcome:
             call = step.as_call((*self._above, digest))
-            if origin != self._id:  # a parked turn may repeat its step hours later
-                call = replace(call, request_id=session, id_is_optional=True, is_of_step=True)
+            if of_step is not None:  # a parked turn may repeat its step hours later
+                call = replace(call, request_id=session, id_is_optional=True, step=of_step)
             attempt = functools.partial(self._send, call, Age())
             return await self._bursts.call(step.agent, step.action, timeout_s, attempt)
 

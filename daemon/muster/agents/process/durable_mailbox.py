@@ -165,7 +165,9 @@ class DurableMailbox:
             calls=calls,
             wall=wall,
         )
-        self._step_calls = StepCalls(agent, journal=self._journal, calls=calls, wall=wall)
+        step_calls = StepCalls(
+            agent, journal=self._journal, calls=calls, knows_turn=self.turns.knows, wall=wall
+        )
         self._outbox = Outbox(
             agent,
             gate,
@@ -174,7 +176,7 @@ class DurableMailbox:
             plans=self.plans,
             journal=self._journal,
             calls=calls,
-            step_calls=self._step_calls,
+            step_calls=step_calls,
             large=self._large,
             wall=wall,
         )
@@ -198,6 +200,7 @@ class DurableMailbox:
             planned_ids=self.plans,
             look_up=gate.look_up,
             join_step=self.runner.join_step,
+            reply_for_step=step_calls.repeated_reply,
         )
         if self.turns.names:
             self.turn.is_reserved = lambda: self.plans.open_turn is not None
@@ -453,8 +456,6 @@ class DurableMailbox:
             if self.queue.holds(call):
                 self._large.keep_while(call, self.queue.holds)
             return ()
-        if call.is_of_step and (kept := self._step_calls.repeated_reply(call, admitted.recorded)):
-            return self._gated((SendAnswer(admitted.request, kept),))
         if admitted.recorded is None:
             return self._run_call(call, admitted.request, now)
         # A repeated answer also waits in the gate: what it reveals may not be saved yet.

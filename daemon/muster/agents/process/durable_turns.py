@@ -38,6 +38,7 @@ from muster_protocol.agents import payloads, streams
 from muster_protocol.agents.call_failures import BrokenTurn, Unsavable
 from muster_protocol.agents.entries import TooLarge
 from muster_protocol.agents.journal import (
+    STEP_CALL_RETENTION_S,
     Journal,
     SavedStep,
     digest_as_sent,
@@ -96,6 +97,9 @@ class _SavingLog(StepLog):
     @property
     def is_paused(self) -> bool:
         return self.turns.is_paused()
+
+    def wall(self) -> float:
+        return self.clock.wall()
 
     async def save(self, name: str, saved: SavedStep) -> None:
         await in_trio(self._save, name, saved, cleans_up=False)
@@ -173,9 +177,10 @@ class DurableTurns:
             sent = digest_as_sent(call)
             if receipt is None and id_ not in self._plans:
                 # The event that starts the turn commits this receipt, or undoes it.
-                kept_s = retention_of(id_)
+                kept_s = STEP_CALL_RETENTION_S if call.step else retention_of(id_)
+                place = call.step.place if call.step else ""
                 self._journal.begin(
-                    turn, arguments, retention_s=kept_s, wall=self._wall(), sent=sent
+                    turn, arguments, retention_s=kept_s, wall=self._wall(), sent=sent, place=place
                 )
             elif receipt and receipt.arguments != arguments and receipt.sent != sent:
                 reason = "this request id belongs to a call with another action or other arguments"

@@ -66,8 +66,6 @@ class _OpenCall(msgspec.Struct):
     is_done: bool = False
     """An action with side effects has ended. A save that fails after that cannot undo them."""
     takes_blobs: bool = False
-    step_id: str = ""
-    """Its request id, if a saved step has made it."""
 
 
 class OpenCalls:
@@ -77,6 +75,8 @@ class OpenCalls:
         self._calls: dict[int, _OpenCall] = {}
         self._requests: dict[tuple[str, int], int] = {}
         """The number of each request, by the session and request of its caller."""
+        self.of_steps: dict[int, tuple[str, str]] = {}
+        """The request id and the place of each request that a saved step has made."""
         self.opened = 0
         """How many requests there were so far. This is the number of the newest one."""
 
@@ -110,18 +110,15 @@ class OpenCalls:
             call.above,
             call.takes_chunks,
             takes_blobs=call.takes_blobs,
-            step_id=call.request_id if call.is_of_step else "",
         )
+        if call.step is not None:
+            self.of_steps[self.opened] = call.request_id, call.step.place
         self._requests[id_.session, id_.request] = self.opened
         return self.opened
 
     def id_of(self, request: int) -> CallId:
         """The call of an open request."""
         return self._calls[request].id
-
-    def step_id_of(self, request: int) -> str:
-        """The request id of an open request that a saved step has made; "" for any other."""
-        return self._calls[request].step_id
 
     def target_of(self, request: int) -> tuple[str, str]:
         """The agent's full name and the action of an open request."""
@@ -168,6 +165,8 @@ class OpenCalls:
         """Close a request, and send its reply to all its callers."""
         call = self._calls.pop(effect.request)
         del self._requests[call.id.session, call.id.request]
+        if self.of_steps:
+            self.of_steps.pop(effect.request, None)
         for caller in call.callers:
             caller(CallReply(0, effect.outcome))
 
@@ -188,6 +187,7 @@ class OpenCalls:
         """Notify all callers that their calls may or may not have been done."""
         calls = self._calls
         self._calls = {}
+        self.of_steps = {}
         for call in calls.values():
             for caller in call.callers:
                 caller(CallLost(0))

@@ -74,17 +74,20 @@ class Outbox:
         notices = []
         outputs = []
         answered: set[int] = set()
-        for_steps = []
+        for_steps: list[tuple[Answer | RunAction, Output]] = []
+        of_steps = self._calls.of_steps
         for effect in effects:
             bare = bare_effect(effect)
             if isinstance(bare, Notify):
                 notices.append(effect)
             elif not isinstance(bare, Answer):
                 outputs.append(self._effect_output(effect, bare))
+                if of_steps and isinstance(bare, RunAction):
+                    for_steps.append((bare, outputs[-1]))
             elif bare.request in self._calls and bare.request not in answered:
                 answered.add(bare.request)
                 outputs.append(self._answer_output(bare))
-                if self._calls.step_id_of(bare.request) and isinstance(bare, Reply):
+                if of_steps:
                     for_steps.append((bare, outputs[-1]))
         state, timers = self._to_save()
         if for_steps:

@@ -16,6 +16,7 @@ from muster.base.world import SystemEntropy
 from muster.runtime._frame_batcher import FrameBatcher
 from muster.runtime.lines import Line
 from muster_protocol.agents.link import NEW, AgentCall, CallOutcome, CallReply
+from muster_protocol.agents.link import OfStep
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.base.wire.hello import Purpose
 from muster_protocol.errors import OutcomeUnknown, Refused
@@ -159,17 +160,22 @@ class Copy(FrameBatcher):
 
 
 @pytest.mark.parametrize("knows", [0, 1, None])
-async def test_a_call_that_was_lost_with_its_daemon_is_done_by_one_instance(
-    caller: AgentCaller, store: Store, autojump_clock: trio.testing.MockClock, knows: int | None
+@pytest.mark.parametrize("repeat", [{"since": 3}, {"step": OfStep("place", begun_wall=1.0)}])
+async def test_a_repeated_call_is_done_by_one_instance(
+    caller: AgentCaller,
+    store: Store,
+    autojump_clock: trio.testing.MockClock,
+    knows: int | None,
+    repeat: dict[str, Any],
 ) -> None:
-    """The client repeats it, and only the instance that did it remembers it."""
+    """A client or a step repeats it, and only the instance that did it remembers it."""
     task = Task(agent=AgentCode(module="counter"))
     store.put(PROGRAMS + "it", record_bytes(Program(task=task, replicas=2)))
     for slot in ("0", "1"):
         store.put(allocation_key("it", slot), record_bytes(Allocation(node="n1", session="5" * 32)))
     copies = [Copy(caller, name, known=knows == at) for at, name in enumerate(("it", "it/1"))]
     answers: list[Any] = []
-    repeated = msgspec.structs.replace(CALL, since=3)
+    repeated = msgspec.structs.replace(CALL, **repeat)
     caller.begin(repeated, answers.append, deadline=trio.current_time() + 30)
     outcome = await answers[0]()
     assert outcome.value in {None: ("it", "it/1"), 0: ("it",), 1: ("it/1",)}[knows]

@@ -1,16 +1,23 @@
 """A saved step that runs again repeats its calls to other agents. They must count once."""
 
+import itertools
+
 import msgspec
 import pytest
 import trio
 
 import muster
+from muster.agents.process import agent_client
+from muster.runtime.asyncio_actions import in_trio
 from muster.testing import Cluster
 from muster_protocol.agents import entries, journal
 from muster_protocol.agents.planned import RETRY, planned_in
 from muster_protocol.agents.state import REPLIES_MAX, SAVED_STATES
 from muster_protocol.programs.records import STATES, entries_of
 from muster_protocol.store.listing import items
+
+
+WIRED = []
 
 
 class Balance(msgspec.Struct):
@@ -35,6 +42,12 @@ class Ledger(muster.Agent):
     async def credit_in_turn(self) -> str:
         return self.credit()
 
+    @muster.action
+    async def wire(self, wait_s: float) -> str:
+        WIRED.append(wait_s)
+        await in_trio(trio.sleep, wait_s)
+        raise ConnectionError("the line is down")
+
     @muster.action(durable=True)
     async def credit_durably(self, size: int) -> str:
         return self.credit(size)
@@ -58,13 +71,14 @@ class Ledger(muster.Agent):
 
 
 def desk(action, *, times=1, **params):
-    """Its step fails once, after its calls."""
+    """Its step fails once, after its calls. An argument that is a function gives its value anew."""
     failures = [ConnectionError("the line is down")]
 
     class Desk(muster.Agent):
         async def book(self) -> str:
             for _ in range(times):
-                answer = await self.cluster.agent("ledger").call(action, **params)
+                given = {name: each() if callable(each) else each for name, each in params.items()}
+                answer = await self.cluster.agent("ledger").call(action, **given)
             if failures:
                 raise failures.pop()
             return answer
@@ -97,7 +111,7 @@ def receipts(cluster):
 
 
 @pytest.mark.parametrize("action", ["credit", "credit_in_turn"])
-@pytest.mark.parametrize(("wait_s", "others"), [(0, REPLIES_MAX + 2), (40_000, 2)])
+@pytest.mark.parametrize(("wait_s", "others"), [(0, REPLIES_MAX + 2), (400_000, 2)])
 async def test_a_repeated_step_gets_the_first_answer(autojump_clock, action, wait_s, others):
     async with Cluster(desk(action), Ledger) as cluster:
         await park(cluster)
@@ -109,7 +123,7 @@ async def test_a_repeated_step_gets_the_first_answer(autojump_clock, action, wai
         await cluster.kill_host()
         assert await go_on(cluster) == "1"
         assert cluster.state("ledger").cents == 1 + others
-        await cluster.advance(2 * journal.RETENTION_S)
+        await cluster.advance(2 * journal.STEP_CALL_RETENTION_S)
         assert receipts(cluster) == []
 
 
@@ -163,6 +177,85 @@ async def test_a_busy_agent_drops_its_oldest_receipts(autojump_clock, monkeypatc
     async with Cluster(desk("credit", times=40), Ledger) as cluster:
         await park(cluster)
         assert 10 <= len(receipts(cluster)) <= 14
+
+
+async def test_a_call_whose_receipt_was_dropped_does_not_run_again(autojump_clock, monkeypatch):
+    monkeypatch.setattr(journal, "STEP_CALLS_MAX", 10)
+    monkeypatch.setattr(journal, "TRIM_INTERVAL", 3)
+    async with Cluster(desk("credit"), Ledger, busy=desk("credit", times=40)) as cluster:
+        await park(cluster)
+        await cluster.advance(100)
+        with pytest.raises(muster.Refused, match="the line is down"):
+            await cluster.agent("busy").call("go")
+        with pytest.raises(muster.Refused, match="has forgotten whether"):
+            await go_on(cluster)
+        assert cluster.state("ledger").cents == 41
+
+
+@pytest.mark.parametrize("action", ["credit", "credit_durably"])
+async def test_a_repeated_step_cannot_call_with_other_arguments(autojump_clock, action):
+    async with Cluster(desk(action, size=itertools.count().__next__), Ledger) as cluster:
+        await park(cluster)
+        with pytest.raises(muster.Refused, match=r"other arguments.*perhaps done: book"):
+            await go_on(cluster)
+        assert cluster.state("ledger").cents == 1
+
+
+async def test_a_call_that_has_changed_nothing_may_get_other_arguments(autojump_clock):
+    async with Cluster(desk("report", size=itertools.count().__next__), Ledger) as cluster:
+        await park(cluster)
+        assert await go_on(cluster) == " "
+
+
+@pytest.mark.parametrize("action", ["credit", "credit_durably"])
+@pytest.mark.parametrize("days", [3, 9])
+async def test_a_step_that_is_repeated_days_later_changes_nothing(autojump_clock, action, days):
+    async with Cluster(desk(action, size=0), Ledger) as cluster:
+        await park(cluster)
+        await cluster.advance(days * 86_400)
+        await cluster.agent("ledger").call("credit")
+        if days == 3:
+            assert await go_on(cluster) == "1"
+        else:
+            with pytest.raises(muster.Refused, match="has forgotten whether"):
+                await go_on(cluster)
+        assert cluster.state("ledger").cents == 2
+
+
+async def test_a_repeatable_action_is_repeated_however_late(autojump_clock):
+    async with Cluster(desk("poll"), Ledger) as cluster:
+        await park(cluster)
+        await cluster.advance(9 * 86_400)
+        assert await go_on(cluster) == "0"
+
+
+@pytest.mark.parametrize("is_interrupted", [False, True])
+async def test_an_action_without_retries_begins_once(autojump_clock, is_interrupted):
+    WIRED.clear()
+    async with Cluster(desk("wire", wait_s=5), Ledger) as cluster:
+        with trio.move_on_after(1 if is_interrupted else 20), pytest.raises(muster.Refused):
+            await go(cluster)
+        await cluster.kill_host()
+        await cluster.advance(100)
+        await cluster.agent("ledger").call("credit")
+        with pytest.raises(muster.Refused, match="perhaps done: book"):
+            await go_on(cluster)
+    assert len(WIRED) == 1
+
+
+async def test_an_instance_with_a_receipt_answers_a_question(autojump_clock, monkeypatch):
+    """A repeated step asks each instance of an agent so."""
+    async with Cluster(desk("credit"), Ledger) as cluster:
+        await park(cluster)
+        await cluster.advance(100)
+        await cluster.agent("ledger").call("credit")
+        as_try = agent_client.as_try
+        monkeypatch.setattr(
+            agent_client,
+            "as_try",
+            lambda *args, **more: msgspec.structs.replace(as_try(*args, **more), is_question=True),
+        )
+        assert await go_on(cluster) == "1"
 
 
 async def test_a_queue_has_no_receipts_among_its_jobs(autojump_clock):
