@@ -53,6 +53,7 @@ class LoneDaemon:
                 store,
                 params,
                 node.clock,
+                cluster_version=node.cluster_version(),
                 reload=functools.partial(reloads.reload, node, caller.call),
             ),
             "states.migrate": lambda params: migration.migrate(store, params, node, caller.call),

@@ -109,7 +109,7 @@ class StateHandlers(Handlers[AgentHandlerContext]):
         if params.replace:
             store = AgentStore(pages.execute)
         result = await transfer.import_pieces(
-            store, params, self._clock, may_stage=may_stage, reload=reload
+            store, params, self._clock, cluster_version=version, may_stage=may_stage, reload=reload
         )
         return msgspec.structs.replace(result, warning="; ".join(pages.losses))
 

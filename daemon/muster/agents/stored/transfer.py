@@ -26,8 +26,11 @@ from muster.agents.stored.staging import ALL_ENTRIES
 from muster.agents.stored.tasks import POLL_INTERVAL_S, finish_import
 from muster_protocol.agents.entries import PURGE_MARKER
 from muster_protocol.agents.export_lines import ExportedAgent, check_agent
+from muster_protocol.agents.journal import RECEIPTS, STEPS
+from muster_protocol.agents.planned import planned_in
 from muster_protocol.agents.staged import BLANK, directory_of, head_of, staged_entries_of
 from muster_protocol.agents.state import IMPORTING, SAVED_STATES
+from muster_protocol.base import features
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.control.states import (
     AgentPiece,
@@ -149,6 +152,7 @@ async def import_pieces(
     params: ImportParams,
     clock: Clock,
     *,
+    cluster_version: int,
     may_stage: bool = True,
     reload: Reload | None = None,
 ) -> PiecesResult:
@@ -156,6 +160,9 @@ async def import_pieces(
     name = params.name
     for piece in params.pieces:
         check_agent(ExportedAgent(piece.key, piece.saved or BLANK, piece.entries))
+        if not features.DURABLE_TURNS.in_cluster(cluster_version) and _has_turns(piece):
+            use = f"{name}/{piece.key} has saved turns or receipts: their import"
+            raise Refused("unsupported", features.DURABLE_TURNS.refusal(cluster_version, use))
     program, is_unchanged = await store.keyed_class(name)
     if program.is_wanted and not (params.replace and reload):
         fix = f"muster stop {name}" + (", or use --replace" if reload else "")
@@ -182,6 +189,13 @@ async def import_pieces(
     written = await concurrently(functools.partial(put, writer.write), rest)
     revisions |= zip((piece.key for piece in rest), written, strict=True)
     return PiecesResult(revisions=revisions)
+
+
+def _has_turns(piece: AgentPiece) -> bool:
+    """An earlier release would show a journal to the agent, and run a turn without its steps."""
+    planned = planned_in(piece.key, SAVED_STATES.decode(piece.saved or BLANK))
+    has_journal = any(key.startswith((RECEIPTS, STEPS)) for key in piece.entries)
+    return has_journal or any(each.turn for each in planned)
 
 
 class _Writer:
