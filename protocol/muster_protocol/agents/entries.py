@@ -254,6 +254,14 @@ class Entries(MutableMapping[str, bytes]):
         self.rollbacks += 1
         self._is_purging = True
 
+    def forget_visible(self) -> None:
+        """Delete all but the hidden ones."""
+        if self.hidden:
+            self.delete_range(FIRST_KEY, None)
+            self.commit()
+        else:
+            self.forget()
+
     @property
     def must_save(self) -> bool:
         """Some changes wait for the next save."""

@@ -12,6 +12,7 @@ newer than a mark has been idle for at least that mark's age.
   since the backup, so all idle times begin again.
 * The shard itself deletes an agent, and only if that sleeps and still has the revision that the
   daemon has seen. So an expiry never races with a call.
+* Receipts (`agents.journal`) outlast their agent, so that a repeated request does not run again.
 
 Rejected: a planned action in each agent. It follows the wall clock, makes each read a save, and
 makes a failover read all sleeping agents.
@@ -25,6 +26,8 @@ from typing import Final
 
 import msgspec
 
+from muster_protocol.agents.journal import EXPIRE
+from muster_protocol.agents.state import SavedTimer
 from muster_protocol.base.wire.framing import Decoder
 from muster_protocol.errors import UsageError
 from muster_protocol.programs.agent_names import key_of
@@ -70,6 +73,7 @@ class IdleMarks(msgspec.Struct, frozen=True):
 
 
 IDLE_MARKS: Final[Decoder[IdleMarks]] = Decoder(IdleMarks)
+_TIMERS: Final[Decoder[tuple[SavedTimer, ...]]] = Decoder(tuple[SavedTimer, ...])
 
 
 def checked_expiry_s(kind: str, given: object, *, is_keyed: bool) -> float:
@@ -99,5 +103,9 @@ def expired(agents: Iterable[AgentSummary], idle_up_to: int) -> dict[str, int]:
     return {
         key_of(each.agent): each.revision
         for each in agents
-        if each.revision <= idle_up_to and each.state_bytes and not each.timers
+        if each.revision <= idle_up_to and each.state_bytes and not _has_plans(each)
     }
+
+
+def _has_plans(agent: AgentSummary) -> bool:
+    return bool(agent.timers) and any(t.action != EXPIRE for t in _TIMERS.decode(agent.timers))

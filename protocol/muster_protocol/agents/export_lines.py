@@ -111,7 +111,7 @@ def from_line(text: str | bytes) -> ExportedAgent:
         if text[: len(INCOMPLETE)] in (INCOMPLETE, INCOMPLETE.encode()):
             raise UsageError(f"{INCOMPLETE}: repeat it, or delete this line") from error
         raise UsageError(f"this is no exported agent: {error}") from error
-    if entries and not state:
+    if not state and any(key >= FIRST_KEY or not timers for key in entries):
         raise UsageError("an agent with entries needs a state, such as {}")
     check_agent(agent)
     return agent

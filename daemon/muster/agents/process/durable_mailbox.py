@@ -59,7 +59,7 @@ from muster.runtime.agent import Agent
 from muster.runtime.directives import Asked, Fail, Forget, Invoke, Reply, RunAction, Started
 from muster.runtime.mailbox import TIMERS_MAX, TimerHeap
 from muster.runtime.tracing import as_cause
-from muster_protocol.agents.entries import ENTRIES_BYTES_MAX, ENTRIES_MAX, FIRST_KEY, SaveBegins
+from muster_protocol.agents.entries import ENTRIES_BYTES_MAX, ENTRIES_MAX, SaveBegins
 from muster_protocol.agents.gate import Gate
 from muster_protocol.agents.journal import Journal, turn_of
 from muster_protocol.agents.linger import Linger, LingerEnds
@@ -434,9 +434,8 @@ class DurableMailbox:
         self._state.restore(self._blank)
         self.plans.rebuild([turn.saved() for turn in turns if keeps_receipts], now)
         answers = self.turns.drop(turns)
-        if keeps_receipts and self._entries.hidden:
-            self._entries.delete_range(FIRST_KEY, None)
-            self._entries.commit()
+        if keeps_receipts:
+            self._entries.forget_visible()
         else:
             self._entries.forget()
         return answers

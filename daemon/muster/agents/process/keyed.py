@@ -165,9 +165,15 @@ class KeyedRun(AgentRun):
             if self._has_failed and any(map(is_reset, self._waiting)):
                 self._begins_anew = True
                 self._waiting.sort(key=is_reset, reverse=True)  # it would undo the calls before it
+            entries = self._agent.own_entries.encoded
+            keeps_receipts = self._has_expired and bool(entries.hidden)
             if self._begins_anew:
-                message = AgentOpened(message.agent, message.epoch, message.revision, None)
+                blank = encode(SavedState(self.start.epoch, self.start.code, b""))
+                value = blank if keeps_receipts else None  # without a state, all entries go
+                message = AgentOpened(message.agent, message.epoch, message.revision, value)
             self._prepare(message, self._ownership)
+            if keeps_receipts:
+                entries.forget_visible()
             assert self._host is not None
             self._host.acted = self._acted
             self._host.begin(self._nursery)

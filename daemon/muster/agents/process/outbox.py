@@ -97,11 +97,12 @@ class Outbox:
 
     def _to_save(self) -> tuple[bytes, tuple[SavedTimer, ...]]:
         timers = self._plans.saved()
-        if self._entries.hidden:
+        if hidden := self._entries.hidden:
             timers += self._journal.timers()
         # A new agent with a key is not in the store, and one that has ended leaves it.
-        is_blank = self._agent.keyed and self._state.value == self._blank and not self._entries
-        return b"" if is_blank else self._state.value, timers
+        state = self._state.value
+        is_blank = state == self._blank and self._agent.keyed and len(self._entries) == len(hidden)
+        return b"" if is_blank else state, timers
 
     def _answer_output(self, reply: Answer) -> Output:
         """A reply, with the call under which the gate records it."""

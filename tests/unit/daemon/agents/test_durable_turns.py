@@ -23,6 +23,7 @@ from muster.testing import AgentHarness, Cluster
 from muster_protocol.agents import journal
 from muster_protocol.agents.planned import FORGET, RESET, RETRY, planned_in, rolled_back
 from muster_protocol.agents.state import SAVED_STATES
+from muster_protocol.base import features
 from muster_protocol.programs.agent_names import shard_of
 from muster_protocol.programs.records import STATES, entries_of
 from muster_protocol.store.listing import items
@@ -950,13 +951,47 @@ async def test_receipts_expire_while_their_agent_sleeps(world, autojump_clock):
         assert (saved.timers, entries, awake(cluster)) == ((), {}, [])
 
 
-async def test_an_agent_expires_only_after_its_receipts(world, autojump_clock):
-    async with Cluster(shop(steps(world, "pay"), expiry=40_000)) as cluster:
+@pytest.mark.parametrize("expires", [True, False])
+async def test_an_agent_that_has_gone_leaves_only_its_receipts(world, autojump_clock, expires):
+    async def body(agent):
+        agent.entries["a"] = await steps(world, "pay")(agent)
+
+    async with Cluster(shop(body, expiry=600 if expires else None)) as cluster:
         await go(cluster)
-        await cluster.advance(DAY_S - 100)
+        await (cluster.advance(1_000) if expires else anna(cluster).call("leave"))
+        saved, entries = stored(cluster)
+        assert (saved.state, len(entries)) == (b"", 1)
+        assert len(await cluster.states("shop")) == 0
+        lines = [line async for line in cluster.states.export_lines("shop")]
+        await cluster.states.import_lines("shop", lines, replace=True)
+        await cluster.kill_host()
         await go(cluster)
-        await cluster.advance(DAY_S)
+        assert await anna(cluster).call("look") == []
+        await cluster.advance(2 * DAY_S)
         assert (stored(cluster), world.attempts) == ((None, {}), 1)
+
+
+async def test_an_agent_with_a_parked_turn_does_not_expire(world, autojump_clock):
+    world.failures["pay"] = 1
+    async with Cluster(shop(steps(world, "pay"), expiry=600, retries=0)) as cluster:
+        await refusal(go(cluster))
+        await anna(cluster).call("note", text="kept")
+        await cluster.advance(2_000)
+        assert (len(planned(cluster)), await anna(cluster).call("look")) == (1, ["kept"])
+
+
+@pytest.mark.parametrize("part", ["entries", "planned"])
+async def test_a_cluster_with_older_hosts_imports_no_turns(
+    world, autojump_clock, monkeypatch, part
+):
+    world.failures["pay"] = 1
+    async with Cluster(shop(steps(world, "pay"), retries=0)) as cluster:
+        await refusal(go(cluster))
+        [line] = [json.loads(line) async for line in cluster.states.export_lines("shop")]
+        line = {"key": "bob", "state": {}, part: line[part]}
+        monkeypatch.setattr(features, "DURABLE_TURNS", features.Feature("turns", 99))
+        refused = await refusal(cluster.states.import_lines("shop", [json.dumps(line)], replace=True))
+        assert "bob has saved turns or receipts: their import needs cluster version" in str(refused)
 
 
 @pytest.mark.parametrize("full_at", ["start", "step", "end"])
