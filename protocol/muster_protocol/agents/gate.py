@@ -112,7 +112,7 @@ class Gate:
         self._is_dirty = must_save
         self.has_saved_code = not must_save
         """The store has the state as the present code has converted it."""
-        self._is_alone = False
+        self.is_alone = False
         self.is_paused = False
         """No save begins meanwhile (`agents.linger`)."""
         self._being_saved: SavedState | None = None
@@ -149,7 +149,7 @@ class Gate:
 
     def continue_alone(self) -> tuple[Any, ...]:
         """The agent goes on alone. Returns the effects that have waited."""
-        self._is_alone = True
+        self.is_alone = True
         released = tuple(held.output.effect for held in self._held)
         self._held.clear()
         return released
@@ -196,7 +196,7 @@ class Gate:
         if has_changed:
             self._newest = msgspec.structs.replace(newest, state=state, timers=timers)
             self._is_dirty = True
-        if self.is_settled or self._is_alone:
+        if self.is_settled or self.is_alone:
             return tuple(output.effect for output in outputs)
         # The outputs wait for the save that is in flight. If the state has changed since that save
         # began, they wait for the next one.
@@ -255,7 +255,7 @@ class Gate:
         agent went on alone after this save was sent. So only the next save shows whether another
         holder has replaced it."""
         assert self._being_saved is not None
-        self._is_alone = is_alone
+        self.is_alone = is_alone
         self._is_dirty |= is_alone
         self._saved = self._being_saved
         self._revision = revision
@@ -301,7 +301,7 @@ class Gate:
         self._replies.pop(call.session, None)
         self._replies[call.session] = SavedReply(call.request, wall, result)
         self._unsaved_sessions[call.session] = None
-        if self._is_alone and len(self._replies) > self._answers_max:
+        if self.is_alone and len(self._replies) > self._answers_max:
             # Usually a save drops old answers, but a lone agent cannot save.
             oldest = next(iter(self._replies))
             del self._replies[oldest]

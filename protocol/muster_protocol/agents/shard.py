@@ -153,6 +153,11 @@ class AwakeAgents:
             if key not in self._active and key not in self._asleep:
                 self._asleep.put(key, wall)
 
+    def wake_soon(self, key: str) -> None:
+        """Wake a sleeping agent now, even if it has something to do later."""
+        if key not in self._active:
+            self._asleep.put(key, 0.0)
+
     def active(self, key: str, *, now: float) -> tuple[Wake, ...]:
         """This agent gets a call or a signal."""
         is_awake = self._active.pop(key, None) is not None

@@ -240,9 +240,14 @@ class DurableMailbox:
 
     def _next_due(self) -> float | None:
         due = earliest(self._timers.next_due, self.agent.deadline)
-        if self._entries.hidden and (expiry := self._journal.due_wall) is not None:
+        if self._entries.hidden and (expiry := self._receipts_due_wall) is not None:
             return earliest(due, expiry - self.plans.wall_time(0.0))
         return due
+
+    @property
+    def _receipts_due_wall(self) -> float | None:
+        """An agent that is alone deletes none: that would fill a save which cannot begin."""
+        return None if self.gate.is_alone else self._journal.due_wall
 
     @property
     def _waiting_turn(self) -> PlannedAction | None:
@@ -413,7 +418,7 @@ class DurableMailbox:
         return effects
 
     def _expire_receipts(self) -> None:
-        due = self._journal.due_wall
+        due = self._receipts_due_wall
         if due is not None and due <= self._wall() + EARLY_S and not self._entries.is_save_full:
             self._journal.expire(self._wall())
             self._entries.commit()

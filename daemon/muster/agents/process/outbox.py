@@ -90,7 +90,7 @@ class Outbox:
                 if of_steps:
                     for_steps.append((bare, outputs[-1]))
         state, timers = self._to_save()
-        if for_steps:
+        if for_steps and not self._gate.is_alone:  # receipts would fill a save that cannot begin
             self._step_calls.record(for_steps, has_changed=self._gate.is_changed_by(state, timers))
             state, timers = self._to_save()
         return (*notices, *self._gate.handled(state, timers, outputs, wall=self._wall()))

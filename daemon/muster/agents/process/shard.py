@@ -280,7 +280,7 @@ class ShardRun:
         for key, revision in message.revisions.items():
             if key not in self._awake and key not in self._failed:
                 self._expiring[key] = revision
-                self._agents.listed({key: 0.0})
+                self._agents.wake_soon(key)
 
     def _stop_agents(self) -> None:
         for key, run in list(self._awake.items()):

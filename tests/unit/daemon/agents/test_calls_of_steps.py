@@ -17,9 +17,6 @@ from muster_protocol.programs.records import STATES, entries_of
 from muster_protocol.store.listing import items
 
 
-WIRED = []
-
-
 class Balance(msgspec.Struct):
     cents: int = 0
 
@@ -44,7 +41,7 @@ class Ledger(muster.Agent):
 
     @muster.action
     async def wire(self, wait_s: float) -> str:
-        WIRED.append(wait_s)
+        print("wired")
         await in_trio(trio.sleep, wait_s)
         raise ConnectionError("the line is down")
 
@@ -230,8 +227,7 @@ async def test_a_repeatable_action_is_repeated_however_late(autojump_clock):
 
 
 @pytest.mark.parametrize("is_interrupted", [False, True])
-async def test_an_action_without_retries_begins_once(autojump_clock, is_interrupted):
-    WIRED.clear()
+async def test_an_action_without_retries_begins_once(autojump_clock, capsys, is_interrupted):
     async with Cluster(desk("wire", wait_s=5), Ledger) as cluster:
         with trio.move_on_after(1 if is_interrupted else 20), pytest.raises(muster.Refused):
             await go(cluster)
@@ -240,7 +236,7 @@ async def test_an_action_without_retries_begins_once(autojump_clock, is_interrup
         await cluster.agent("ledger").call("credit")
         with pytest.raises(muster.Refused, match="perhaps done: book"):
             await go_on(cluster)
-    assert len(WIRED) == 1
+    assert capsys.readouterr().out.count("wired") == 1
 
 
 async def test_an_instance_with_a_receipt_answers_a_question(autojump_clock, monkeypatch):

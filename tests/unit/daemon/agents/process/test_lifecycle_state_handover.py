@@ -14,10 +14,12 @@ import trio
 from trio.testing import MockClock
 
 from muster.agents.process.lifecycle import AgentRun, Ports, TakenOver
+from muster.base.world import TrioClock
 from muster.runtime.actions import ActionContext, action
 from muster.runtime.agent import Agent
 from muster.runtime.variable import Variable
-from muster_protocol.agents import search
+from muster_protocol.agents import journal, search
+from muster_protocol.agents.entries import CHANGES_MAX
 from muster_protocol.agents.link import (
     OUTCOMES,
     AgentCall,
@@ -25,6 +27,7 @@ from muster_protocol.agents.link import (
     CallReply,
     Ending,
     Message,
+    OfStep,
     OpenAgent,
     SaveState,
     StateSaved,
@@ -72,6 +75,11 @@ class Merging(Counter):
     actions = (add, merge)
 
 
+class VirtualClock(TrioClock):
+    def wall(self) -> float:
+        return 1e9 + trio.current_time()
+
+
 class Cluster:
     """A store, and the hosts with their instances of one agent."""
 
@@ -95,7 +103,8 @@ class Cluster:
         is_running = trio.Event()
         start = StartAgent("counter", epoch, "a", may_overlap=True)
         send = functools.partial(self._take, epoch)
-        run = AgentRun(start, self._kind(), Ports(send, self._newest, node=f"n{epoch}"))
+        ports = Ports(send, self._newest, VirtualClock(), node=f"n{epoch}", saves_in_bulk=True)
+        run = AgentRun(start, self._kind(), ports)
         self.runs[epoch] = run
         self._saves[epoch] = SaveSessions(lambda: f"s{next(self._numbers)}")
         self._nursery.start_soon(self._live, epoch, run, is_running)
@@ -114,6 +123,15 @@ class Cluster:
             epoch, AgentCall(0, "counter", action, encode(params), f"c{next(self._numbers)}", 1)
         )
         return OUTCOMES.decode(answer.outcome).value if isinstance(answer, CallReply) else None
+
+    async def add_in_step(self, epoch: int, number: int) -> Any:
+        """Make the call with this number of another agent's saved step."""
+        id_ = f"step{number}"
+        call = AgentCall(0, "counter", "Add", encode({"amount": 1}), id_, 1)
+        call = msgspec.structs.replace(call, request_id=id_, id_is_optional=True, step=OfStep(id_))
+        answer = await self._ask(epoch, call)
+        assert isinstance(answer, CallReply)
+        return OUTCOMES.decode(answer.outcome).value
 
     async def _ask(self, epoch: int, call: AgentCall) -> Ending:
         endings: list[Ending] = []
@@ -210,6 +228,32 @@ async def test_both_sides_count_and_the_newer_holder_merges_the_other(
         assert (apart.node, apart.is_merged) == ("n1", is_merged)
         assert is_merged or "no action 'Merge'" in apart.why_not
         cluster.runs[2].stop()
+
+
+@pytest.mark.parametrize("is_alone_first", [False, True])
+async def test_receipts_never_stall_an_agent_that_is_alone(
+    autojump_clock: MockClock, is_alone_first: bool
+) -> None:
+    """It cannot save, so writing or deleting them would fill its next save."""
+    async with trio.open_nursery() as nursery:
+        cluster = Cluster(nursery, Counter)
+        await cluster.start(1)
+        with trio.fail_after(600):
+            for number in range(count := 2 * CHANGES_MAX):
+                if is_alone_first and number == 1:
+                    cluster.cut(1)
+                await cluster.add_in_step(1, number)
+            cluster.cut(1)
+            await cluster.call(1, "Add", amount=1)
+            assert await cluster.add_in_step(1, 0) == 1
+        autojump_clock.jump(2 * journal.STEP_CALL_RETENTION_S)
+        await trio.sleep(5)
+        with trio.fail_after(5):
+            assert await cluster.call(1, "Add", amount=1) == count + 2
+        cluster.heal()
+        await trio.sleep(5)
+        assert cluster.saved() == {"sum": count + 2}
+        cluster.runs[1].stop()
 
 
 class Level(Variable):
