@@ -135,7 +135,7 @@ def test_a_parked_turn_is_listed_alerted_shown_and_retried(site):
 
     def is_a_problem():
         with site.voter.client() as client:
-            return "is parked" in repr(client.call("status"))
+            return "(parked turns: 1)" in repr(client.call("status"))
 
     wait_for(is_a_problem, IN_TIME_S, "the parked turn is no problem")
     (site.folder / "mail-c").unlink()

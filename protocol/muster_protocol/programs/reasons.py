@@ -77,6 +77,7 @@ class Code(enum.StrEnum):
     MEMBER_RESTARTS = "member-restarts"
     MEMBER_DOWN = "member-down"
     LOST_CHANGE = "lost-change"
+    PARKED_TURNS = "parked-turns"
     BLOCKED = "blocked"
     # Why an instance has ended, or moves.
     HOST_LOST = "host-lost"

@@ -67,6 +67,7 @@ SENTENCES: Final = {
     ),
     Code.MEMBER_DOWN: "{members}",
     Code.LOST_CHANGE: "{warning}",
+    Code.PARKED_TURNS: "{problem}",
     Code.BLOCKED: "it does not answer: its {what} has run for {seconds} s",
     Code.HOST_LOST: "its host was dead, cut off or too busy",
     Code.RESULT_UNKNOWN: "it was running in the former cluster, so its result is unknown",

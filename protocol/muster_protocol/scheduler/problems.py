@@ -9,6 +9,7 @@ its schedule misses a run.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
 from datetime import datetime
 from typing import Final
@@ -21,7 +22,7 @@ from muster_protocol.health.problems import Problem
 from muster_protocol.programs.conditions import Serving, health_note
 from muster_protocol.programs.exchange import HostData, MemberPhase, Phase
 from muster_protocol.programs.ingress import is_ingress
-from muster_protocol.programs.reasons import FAILED_LOADS, LOADS, Code, code_of
+from muster_protocol.programs.reasons import FAILED_LOADS, LOADS, Code, code_of, detail_of
 from muster_protocol.programs.records import DataRules, Fence, Origin, Program
 from muster_protocol.programs.removal import deleted_with
 from muster_protocol.programs.schedule import Due, next_run, run_due
@@ -113,7 +114,19 @@ def problems_of_programs(
     by_subject |= _of_fences(overview, names)
     found = (problems or lost_changes.get(subject) for subject, problems in by_subject.items())
     worst = [min(problems, key=most_severe_first) for problems in found if problems]
-    return [*worst, *_of_images(overview, wall)]
+    return [*_with_parked_turns(worst, overview), *_of_images(overview, wall)]
+
+
+def _with_parked_turns(problems: list[Problem], overview: Overview) -> Iterator[Problem]:
+    """A program's problem names one agent of one shard, so add the parked turns of all."""
+    counts = Counter[str]()
+    for instance in overview.instances:
+        reason = instance.state.problem_reason if instance.state and instance.epoch else ""
+        if code_of(reason) is Code.PARKED_TURNS and detail_of(reason).isdecimal():
+            counts[f"program:{instance.name}"] += int(detail_of(reason))
+    for each in problems:
+        count = counts[each.key]
+        yield replace(each, text=f"{each.text} (parked turns: {count})") if count else each
 
 
 def _how_to_get_data(instance: InstanceView, view: DataView, names: Mapping[NodeId, str]) -> str:

@@ -452,6 +452,12 @@ class AgentRun:
         """The agent's problem, for operators; "" if all is well."""
         return self._mailbox.problem if self._mailbox is not None else ""
 
+    @property
+    def parked_turns(self) -> int:
+        """How many of its turns wait for an operator."""
+        plans = self._mailbox.plans.records() if self._mailbox is not None else ()
+        return sum(planned.is_parked for planned in plans)
+
     # --- from the daemon ----------------------------------------------------------------------
 
     def connected(self) -> None:

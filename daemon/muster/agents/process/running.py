@@ -62,6 +62,12 @@ class _Caller(msgspec.Struct, frozen=True):
         self.send(self, ending)
 
 
+def _counted(problem: str, parked_turns: int) -> Reason:
+    if problem and parked_turns:
+        return say(Code.PARKED_TURNS, detail=str(parked_turns), problem=problem)
+    return Plain(problem)
+
+
 def _stuck_thread(agent: str, action: str) -> str:
     """The problem of an agent whose action has left a thread running."""
     prefix = f"{key}: " if (key := key_of(agent)) else ""
@@ -151,7 +157,7 @@ class RunningAgents:
             for agent, action in self.ports.slots.stuck(self.ports.clock.now()).items()
         }
         return {
-            epoch: Plain(stuck.get(run.start.agent, "") or run.problem)
+            epoch: _counted(stuck.get(run.start.agent, "") or run.problem, run.parked_turns)
             or lost.get(run.start.agent.partition("/")[0], "")
             for epoch, run in self.runs.items()
         }

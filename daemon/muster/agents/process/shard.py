@@ -84,8 +84,8 @@ class ShardRun:
         """When something is due for an awake agent."""
         self._failed: dict[str, _FailedWake] = {}
         """The agents that could not wake the last time, by key."""
-        self._parked: dict[str, str] = {}
-        """The problems of the agents that have gone to sleep with a parked turn, by key."""
+        self._parked: dict[str, tuple[str, int]] = {}
+        """For each agent that has gone to sleep with parked turns, its problem and their number."""
         self._drain: Drain | None = None
         self._paused: Container[str] = ()
         """The agents that stay held back while the shard serves the others."""
@@ -179,10 +179,17 @@ class ShardRun:
     def problem(self) -> str:
         """The problem of one of its agents, for operators; "" if all is well."""
         problems = {key: run.problem for key, run in self._awake.items() if run.has_begun}
-        problems |= {key: text for key, text in self._parked.items() if key not in problems}
+        problems |= {key: text for key, (text, _) in self._parked.items() if key not in problems}
         problems |= {key: failed.reason for key, failed in self._failed.items()}
         key = next((key for key, problem in problems.items() if problem), None)
         return "" if key is None else f"{key}: {problems[key]}"
+
+    @property
+    def parked_turns(self) -> int:
+        """How many turns of its agents wait for an operator."""
+        counts = {key: count for key, (_, count) in self._parked.items()}
+        counts |= {key: run.parked_turns for key, run in self._awake.items() if run.has_begun}
+        return sum(counts.values())
 
     # --- from the daemon ----------------------------------------------------------------------
 
@@ -404,7 +411,7 @@ class ShardRun:
             if run.has_begun:
                 self._parked.pop(key, None)
                 if problem := run.parked_problem:
-                    self._parked[key] = problem
+                    self._parked[key] = problem, run.parked_turns
             if run.is_blank:
                 self._blank_since[key] = run.quiet_since
             for delivery in run.end():

@@ -17,6 +17,7 @@ import trio
 
 import muster
 from muster.agents.handlers import states
+from muster.client.errors import Unsupported
 from muster.runtime import _saved_steps
 from muster.runtime.asyncio_actions import in_trio
 from muster.testing import AgentHarness, Cluster
@@ -25,6 +26,7 @@ from muster_protocol.agents.planned import FORGET, RESET, RETRY, planned_in, rol
 from muster_protocol.agents.state import SAVED_STATES
 from muster_protocol.base import features
 from muster_protocol.programs.agent_names import shard_of
+from muster_protocol.programs.reasons import Code, code_of, detail_of
 from muster_protocol.programs.records import STATES, entries_of
 from muster_protocol.store.listing import items
 from testkit.bank import Bank
@@ -448,6 +450,18 @@ async def test_a_parked_turn_is_a_problem_while_its_agent_sleeps(world, autojump
         await retry(cluster)
         await cluster.advance(300)
         assert problems(cluster) == []
+
+
+async def test_a_shard_counts_the_parked_turns_of_sleeping_and_awake_agents(world, autojump_clock):
+    world.failures["pay"] = 3
+    other = next(key for key in map(str, range(9_999)) if shard_of(key) == shard_of("anna"))
+    async with Cluster(shop(steps(world, "pay"), retries=0)) as cluster:
+        for id_ in ("r1", "r2"):
+            await refusal(go(cluster, id_))
+        await cluster.advance(300)
+        await refusal(cluster.agent("shop", other).call("go"))
+        [problem] = filter(None, cluster._agents.problems().values())
+        assert (code_of(problem), detail_of(problem)) == (Code.PARKED_TURNS, "3")
 
 
 async def test_each_death_of_the_host_counts_as_an_attempt(world, autojump_clock):
@@ -990,8 +1004,8 @@ async def test_a_cluster_with_older_hosts_imports_no_turns(
         [line] = [json.loads(line) async for line in cluster.states.export_lines("shop")]
         line = {"key": "bob", "state": {}, part: line[part]}
         monkeypatch.setattr(features, "DURABLE_TURNS", features.Feature("turns", 99))
-        refused = await refusal(cluster.states.import_lines("shop", [json.dumps(line)], replace=True))
-        assert "bob has saved turns or receipts: their import needs cluster version" in str(refused)
+        with pytest.raises(Unsupported, match="bob has saved turns or receipts: their import"):
+            await cluster.states.import_lines("shop", [json.dumps(line)], replace=True)
 
 
 @pytest.mark.parametrize("full_at", ["start", "step", "end"])

@@ -101,6 +101,18 @@ def test_a_service_that_fails_again_and_again_is_a_problem(
     assert reported(SERVICE, *copies) == found
 
 
+def test_the_parked_turns_of_all_shards_are_counted() -> None:
+    cart = Program(task=Task(agent=AgentCode(module="cart", keyed=True)))
+    shards = []
+    for count in ("1", "12"):
+        shard = runs(trouble="anna: its turn is parked")
+        cause = cause_of(say(Code.PARKED_TURNS, detail=count, problem=""))
+        shards.append(replace(shard, state=replace(shard.state, problem_cause=cause)))
+    assert reported(cart, *shards, runs()) == [
+        "warning: wiki: anna: its turn is parked (parked turns: 13)"
+    ]
+
+
 def test_a_keyed_class_fails_in_a_part_only() -> None:
     cart = Program(task=Task(agent=AgentCode(module="cart", keyed=True)))
     failing = [runs(failures=3, age_s=9.0)] * 2 + [runs()]
