@@ -294,10 +294,14 @@ class Journal:
         """Why a call without a receipt may have been done by an earlier run of its step; "" if it
         has not. This reads all receipts, but few steps run again."""
         hidden = self._entries.hidden
-        receipts = {key: _RECEIPTS.decode(hidden[key]) for key in hidden if key.startswith(RECEIPTS)}
+        receipts = {
+            key: _RECEIPTS.decode(hidden[key]) for key in hidden if key.startswith(RECEIPTS)
+        }
         if any(receipt.place == step.place for receipt in receipts.values()):
             return "an earlier run of this step has made the call with other arguments"
-        expiries = [each.expires_wall for key, each in receipts.items() if key.startswith(_STEP_CALLS)]
+        expiries = [
+            each.expires_wall for key, each in receipts.items() if key.startswith(_STEP_CALLS)
+        ]
         kept_from = min(expiries) if len(expiries) >= STEP_CALLS_MAX else wall
         if step.begun_wall + STEP_CALL_RETENTION_S < max(wall, kept_from):
             return "the agent has forgotten whether an earlier run of this step has made the call"

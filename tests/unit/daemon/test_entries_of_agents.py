@@ -195,7 +195,7 @@ def test_a_single_agent_has_entries_in_a_test():
 
 
 def test_many_entries_are_a_problem_before_the_limit_is_reached(monkeypatch):
-    for module in ("muster_protocol.agents.entries", "muster.agents.process.durable_mailbox"):
+    for module in ("muster_protocol.agents.entries", "muster.agents.process.agent_problems"):
         monkeypatch.setattr(f"{module}.ENTRIES_MAX", 10)
 
     async def scenario():

@@ -9,59 +9,34 @@ once, and nothing leaves the agent before the state that it may reveal is saved.
                ▼                             ▼
            OpenCalls ◀── answers ────────────┴─▶ signals, `async` actions
 
-Each part owns its state and keeps one invariant. It gets the parts that it uses, never the mailbox.
-
-* `OpenCalls`: a call that has no reply yet has one request, however often it is retried.
-* `TurnLock`: while a turn is open, no other event changes the agent.
-* `SlotQueue`: calls get the slots of `async` actions in order of arrival.
-* `Admission`: a call reaches the agent only if it is neither open nor recorded in the gate.
-* `EventRunner`: a planned action stays until its outcome is known, and runs again only if that is
-  safe.
-* `DurableTurns`: a durable turn has one outcome, which each repetition of its call gets.
-* `StepCalls`: a call that a saved step repeats changes the agent once.
-* `Transactions`: an event changes state, entries and plans together, or not at all.
-* `EncodedState`: it is the state after the last event that has succeeded.
-* `Plans`, with `Schedules` and a `TimerHeap`: all timers can be rebuilt from what is saved.
-* `InFlightActions`: an `async` action counts from the event that asks for it until its end.
-* `Outbox`: each open call gets one reply, which the gate records if it must not run again.
-* `Gate`: a reply is saved with the change that its call has made, and an effect leaves only after
-  that save. `Linger` decides when the next save begins.
-
-`DurableMailbox` connects them, and does what concerns all. It passes the results of each event to
-the gate, holds back events while the next save is full, and rolls all parts back to the last saved
-state if the store refuses a save. The agent's host uses the parts directly.
+`MailboxParts` connects the parts, and lists their invariants. `DurableMailbox` does what concerns
+all. It passes the results of each event to the gate, holds back events while the next save is full,
+and rolls all parts back to the last saved state if the store refuses a save. The agent's host uses
+the parts directly.
 """
 
 from __future__ import annotations
 
 import collections
-import time
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 
-import msgspec
-
-from muster.agents.process.admission import Admission, call_id
-from muster.agents.process.durable_turns import DurableTurns, SaveStep, StopsSoon
-from muster.agents.process.encoded_state import EncodedState
-from muster.agents.process.event_runner import SLOT_RETRY_INTERVAL_S, ActionEnded, EventRunner
-from muster.agents.process.in_flight import InFlightActions
+from muster.agents.process.admission import call_id
+from muster.agents.process.agent_problems import AgentProblems
+from muster.agents.process.durable_turns import SaveStep, StopsSoon
+from muster.agents.process.event_runner import SLOT_RETRY_INTERVAL_S, ActionEnded
 from muster.agents.process.large_values import LargeValues
-from muster.agents.process.open_calls import CALLS_MAX, OVERLOADED, Called, OpenCalls, SendAnswer
-from muster.agents.process.outbox import Answer, Outbox, bare_effect, failure_reply, repeated_reply
-from muster.agents.process.plans import Plans
-from muster.agents.process.schedules import Schedules
-from muster.agents.process.slot_queue import QueueCheck, SlotQueue
-from muster.agents.process.step_calls import StepCalls
-from muster.agents.process.transactions import Transactions
-from muster.agents.process.turn_lock import TurnLock
+from muster.agents.process.mailbox_parts import MailboxParts
+from muster.agents.process.open_calls import CALLS_MAX, OVERLOADED, Called, SendAnswer
+from muster.agents.process.operator_calls import OPERATOR_ACTIONS, OperatorCalls
+from muster.agents.process.outbox import bare_effect, failure_reply, repeated_reply
+from muster.agents.process.slot_queue import QueueCheck
 from muster.runtime.agent import Agent
-from muster.runtime.directives import Asked, Fail, Forget, Invoke, Reply, RunAction, Started
-from muster.runtime.mailbox import TIMERS_MAX, TimerHeap
+from muster.runtime.directives import Asked, Fail, Forget, Invoke, RunAction, Started
 from muster.runtime.tracing import as_cause
-from muster_protocol.agents.entries import ENTRIES_BYTES_MAX, ENTRIES_MAX, SaveBegins
+from muster_protocol.agents.entries import SaveBegins
 from muster_protocol.agents.gate import Gate
-from muster_protocol.agents.journal import Journal, turn_of
+from muster_protocol.agents.journal import turn_of
 from muster_protocol.agents.linger import Linger, LingerEnds
 from muster_protocol.agents.link import (
     AgentCall,
@@ -75,16 +50,14 @@ from muster_protocol.agents.ownership import Alone, NotSaved, Saved
 from muster_protocol.agents.planned import (
     DURABLE,
     FORGET,
-    MIGRATE,
     RESET,
     RETRY,
     PlannedAction,
 )
-from muster_protocol.agents.state import STATE_BYTES_MAX, SavedTimer
+from muster_protocol.agents.state import SavedTimer
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.effects import DeadlineReached, Effect, Notify, earliest
-from muster_protocol.errors import Refused, RemoteError, UsageError
-from muster_protocol.health.signs import nearly_full
+from muster_protocol.errors import RemoteError, UsageError
 from muster_protocol.types import Severity
 
 REFUSED_SAVE_BACKOFF_S: Final = 1.0
@@ -108,7 +81,7 @@ _OF_TURNS: Final = SaveStep, StopsSoon, DeadlineReached
 """The events that an open durable turn may need."""
 
 
-class DurableMailbox:
+class DurableMailbox(MailboxParts):
     """The open calls and the saved state of one agent."""
 
     def __init__(
@@ -123,88 +96,26 @@ class DurableMailbox:
     ) -> None:
         """`timers`: the saved ones. `blank`: the initial state of each agent of this class; None if
         this one has it now. The agent must have its saved state already."""
-        self.agent = agent
-        self.gate = gate
-        self._large = large or LargeValues()
-        self._wall = wall
-        self._entries = agent.own_entries.encoded
-        self._state = EncodedState(agent)
-        self._blank = self._state.value if blank is None else blank
-        self._timers = TimerHeap(agent)
-        calls = self.calls = OpenCalls()
-        self.turn = TurnLock(agent, calls, gate.look_up)
-        self.in_flight = InFlightActions(agent, self.turn)
-        self.queue = SlotQueue(self.in_flight)
-        schedules = Schedules(agent, wall=wall)
-        self.plans = Plans(
-            agent,
-            saved=timers,
-            timers=self._timers,
-            schedules=schedules,
-            state=self._state,
-            in_flight=self.in_flight,
-            wall=wall,
+        super().__init__(
+            agent, gate, timers, blank=blank, wall=wall, large=large, calls_max=CALLS_MAX
         )
-        self._journal = Journal(
-            agent.name, self._entries, lambda: {*map(turn_of, self.turns.planned())}
-        )
-        transactions = self.transactions = Transactions(
-            agent,
-            calls,
-            state=self._state,
-            plans=self.plans,
-            in_flight=self.in_flight,
-            journal=self._journal,
-            wall=wall,
-        )
-        self.turns: DurableTurns = DurableTurns(
-            agent,
-            journal=self._journal,
-            transactions=transactions,
-            plans=self.plans,
-            calls=calls,
-            wall=wall,
-        )
-        step_calls = StepCalls(
-            agent, journal=self._journal, calls=calls, knows_turn=self.turns.knows, wall=wall
-        )
-        self._outbox = Outbox(
+        self._operator = OperatorCalls(
             agent,
             gate,
             state=self._state,
             blank=self._blank,
             plans=self.plans,
-            journal=self._journal,
-            calls=calls,
-            step_calls=step_calls,
-            large=self._large,
-            wall=wall,
-        )
-        self.runner = EventRunner(
-            agent,
-            transactions=transactions,
-            timers=self._timers,
-            plans=self.plans,
-            schedules=schedules,
-            in_flight=self.in_flight,
-            queue=self.queue,
-            calls=self.calls,
             turns=self.turns,
+            gated=self._gated,
             wall=wall,
         )
-        self.admission = Admission(
+        self._problems = AgentProblems(
             agent,
-            calls=self.calls,
-            calls_max=CALLS_MAX,
-            queue=self.queue,
-            planned_ids=self.plans,
-            look_up=gate.look_up,
-            join_step=self.runner.join_step,
-            reply_for_step=step_calls.repeated_reply,
+            state=self._state,
+            plans=self.plans,
+            timers=self._timers,
+            held_until=self._held_until,
         )
-        if self.turns.names:
-            self.turn.is_reserved = lambda: self.plans.open_turn is not None
-            self.turn.repeats_turn = self.admission.repeats_turn = self.turns.knows
         self.is_draining = False
         """Its shard stops, so `turns.is_paused` may hold calls of `async` actions back."""
         self.linger = Linger()
@@ -263,28 +174,11 @@ class DurableMailbox:
     @property
     def problem(self) -> str:
         """The agent's problem, for operators; "" if all is well."""
-        return self._lasting_problem or self.plans.problem or self.agent.own_entries.problem
+        return self._problems.worst
 
-    @property
-    def _lasting_problem(self) -> str:
-        """A problem that keeps a keyed agent awake. A parked turn or an unreadable entry does not,
-        because all keys may have one, and they would fill the memory."""
-        problem = self.plans.lasting_problem or self.agent.own_trouble or nearly_full(self._usage())
+    def _held_until(self) -> float | None:
         until = self.plans.wall_time(self._backoff_until)
-        if self._wall() >= until or self._next_due() is None:
-            return problem
-        at = time.strftime("%H:%M:%S", time.localtime(until))
-        problem = problem or "an action has ended its process"
-        return f"until {at}, nothing that it has planned runs: {problem}"
-
-    def _usage(self) -> dict[str, tuple[int, int]]:
-        """The use and the limit of all that has one, as in `nearly_full`."""
-        return {
-            "its state": (len(self._state.value) + self.plans.size, STATE_BYTES_MAX),
-            "its list of planned actions": (self.timers, TIMERS_MAX),
-            "its list of entries": (len(self._entries), ENTRIES_MAX),
-            "its space for entries": (self._entries.size, ENTRIES_BYTES_MAX),
-        }
+        return None if self._wall() >= until or self._next_due() is None else until
 
     @property
     def is_idle(self) -> bool:
@@ -295,7 +189,7 @@ class DurableMailbox:
             or not self.queue.is_empty
             or self.in_flight.has_planned
             or self.plans.open_turn
-            or self._lasting_problem
+            or self._problems.lasting
         )
 
     # --- for the agent's host -----------------------------------------------------------------
@@ -428,22 +322,8 @@ class DurableMailbox:
         effects = self.runner.handle(event, now)
         others = [effect for effect in effects if not isinstance(bare_effect(effect), Forget)]
         if len(others) < len(effects):
-            others += self._reset(now, keeps_receipts=True)
+            others += self._operator.reset(now, keeps_receipts=True)
         return self._gated(others)
-
-    def _reset(self, now: float, *, keeps_receipts: bool) -> tuple[Effect, ...]:
-        """Give the agent its initial state, without entries and planned actions. Without its
-        receipt, a repeated request would run again. Parked turns stay with the receipts, because
-        they may have paid."""
-        turns = self.turns.planned()
-        self._state.restore(self._blank)
-        self.plans.rebuild([turn.saved() for turn in turns if keeps_receipts], now)
-        answers = self.turns.drop(turns)
-        if keeps_receipts:
-            self._entries.forget_visible()
-        else:
-            self._entries.forget()
-        return answers
 
     # --- calls --------------------------------------------------------------------------------
 
@@ -483,14 +363,8 @@ class DurableMailbox:
                 params = self._from_json(call.action, params)
         except (UsageError, RemoteError) as error:
             return self._gated((SendAnswer(request, failure_reply(error)),))
-        if call.action in (RETRY, FORGET):
-            turns = self.turns.planned()
-            answer = self._run_decision(call.action, params, request, now)
-            return self._gated((answer, *self.turns.drop(turns)))
-        if call.action == RESET:
-            return self._gated((Reply(request), *self._reset(now, keeps_receipts=False)))
-        if call.action == MIGRATE:
-            return self._run_migration(params, request)
+        if call.action in OPERATOR_ACTIONS:
+            return self._operator.run(call.action, params, request, now)
         cause = as_cause(trace_of(call), call.trace_context)
         if call.action not in self.turns.names:
             return self._run(Asked(request, Invoke(call.action, params, call_id(call)), cause), now)
@@ -509,35 +383,6 @@ class DurableMailbox:
         if not has_bytes(declared.params):
             return params
         return declared.validate(params, allow_unknown=False, is_json=True)
-
-    def _run_decision(
-        self, action: str, params: dict[str, Any], request: int, now: float
-    ) -> Answer:
-        """An operator has decided about planned actions."""
-        try:
-            ids = msgspec.convert(params.get("ids"), list[str])
-            self.plans.decide(ids, is_again=action == RETRY, now=now)
-        except msgspec.ValidationError as error:
-            return Fail(request, UsageError(f"{action} takes a list of ids: {error}"))
-        except Refused as refused:
-            return Fail(request, refused)
-        return Reply(request)
-
-    def _run_migration(self, params: dict[str, Any], request: int) -> tuple[Effect, ...]:
-        """Convert the next entries. The state was converted when the agent woke, but the store may
-        have refused that save. Then the reply waits for another one."""
-        newest, _ = self.gate.newest_and_saved
-        if params.get("code") != newest.code:
-            refused = Refused("conflict", "its host still runs another version")
-            return self._gated((Fail(request, refused),))
-        try:
-            last = self.agent.own_entries.convert_after(str(params.get("after", "")))
-        except Exception as error:  # noqa: BLE001 (the user's types may raise anything)
-            self._entries.undo()
-            return self._gated((Fail(request, error),))
-        self._entries.commit()
-        saves = () if self.gate.has_saved_code else self.gate.save_anew(wall=self._wall())
-        return (*saves, *self._gated((Reply(request, last),)))
 
     # --- saves --------------------------------------------------------------------------------
 

@@ -15,8 +15,7 @@ from muster.agents.caller import AgentCaller
 from muster.base.world import SystemEntropy
 from muster.runtime._frame_batcher import FrameBatcher
 from muster.runtime.lines import Line
-from muster_protocol.agents.link import NEW, AgentCall, CallOutcome, CallReply
-from muster_protocol.agents.link import OfStep
+from muster_protocol.agents.link import NEW, AgentCall, CallOutcome, CallReply, OfStep
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.base.wire.hello import Purpose
 from muster_protocol.errors import OutcomeUnknown, Refused
