@@ -62,6 +62,9 @@ def test_the_wheel_gives_both_programs_in_a_fresh_environment(
     where = said(python, "-c", "import muster, muster_protocol as p; print(muster.__file__, p)")
     assert where.count(str(site)) == 2
     said(python, "-c", IMPORT_ALL)
+    extra = said(sys.executable, "-m", "pip", f"--python={python}", "install", "--dry-run",
+                 "--no-index", f"{wheel}[pydantic-ai]")  # fmt: skip
+    assert "already satisfied: pydantic-ai-slim>=" in extra
     simulate = subprocess.run(
         [tmp_path / "venv/bin/muster", "simulate"], capture_output=True, text=True, check=False
     )

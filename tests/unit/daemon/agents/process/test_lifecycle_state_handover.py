@@ -35,6 +35,7 @@ from muster_protocol.agents.link import (
 from muster_protocol.agents.ownership import ALONE_AFTER_S
 from muster_protocol.agents.process_control import StartAgent
 from muster_protocol.agents.state import APARTS, SAVED_STATES, Apart, SaveSessions
+from muster_protocol.base import features
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.errors import first_of
 from muster_protocol.programs.records import APART, STATES
@@ -237,6 +238,7 @@ async def test_receipts_never_stall_an_agent_that_is_alone(
     """It cannot save, so writing or deleting them would fill its next save."""
     async with trio.open_nursery() as nursery:
         cluster = Cluster(nursery, Counter)
+        cluster.store.version = features.DURABLE_TURNS.cluster_version
         await cluster.start(1)
         with trio.fail_after(600):
             for number in range(count := 2 * CHANGES_MAX):
