@@ -205,6 +205,8 @@ class _Shape:
         self.ids = set(map(id, self._mutable))
         """Those of its mutable containers."""
         self.repeats = len(self._mutable) - len(self.ids)
+        is_flat = len(self.levels) == 2 and _FLAT.issuperset(self.levels[1])
+        self._flat_kinds = self.levels[1] if is_flat else None
 
     def _below(self, level: list[Any]) -> list[Any]:
         kinds = [*map(type, level)]
@@ -242,8 +244,7 @@ class _Shape:
 
     def is_flat_like(self, state: msgspec.Struct) -> bool:
         """Whether a state has only flat fields, of the types in this shape. Many states do."""
-        kinds = [*map(type, msgspec.structs.astuple(state))]
-        return self.levels[1:] == [kinds] and _FLAT.issuperset(kinds)
+        return [*map(type, msgspec.structs.astuple(state))] == self._flat_kinds
 
 
 class _Merge:

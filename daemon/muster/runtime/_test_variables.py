@@ -35,7 +35,7 @@ class ChangedVariables:
     def __init__(self) -> None:
         self._inherited = contextvars.copy_context()
         self._lock = threading.Lock()
-        self._by_thread: dict[threading.Thread, dict[contextvars.ContextVar[Any], Any]] = {}
+        self.by_thread: dict[threading.Thread, dict[contextvars.ContextVar[Any], Any]] = {}
         """The newest request comes last. A helper thread must not hide the test's values."""
 
     def record(self) -> None:
@@ -46,21 +46,21 @@ class ChangedVariables:
             if value is not self._inherited.get(variable, _UNSET)
             and variable not in _OF_THE_REQUEST
         }
-        if not (changed or self._by_thread):
+        if not (changed or self.by_thread):
             return
         this = threading.current_thread()
         with self._lock:
-            others = self._by_thread.items()
+            others = self.by_thread.items()
             kept = {each: values for each, values in others if each.is_alive() and each is not this}
-            self._by_thread = kept | {this: changed} if changed else kept
+            self.by_thread = kept | {this: changed} if changed else kept
 
     def applied(self) -> AbstractContextManager[None]:
         """Set the variables, except those that the runtime has set for this action."""
-        return self._applied() if self._by_thread else contextlib.nullcontext()
+        return self._applied() if self.by_thread else contextlib.nullcontext()
 
     @contextlib.contextmanager
     def _applied(self) -> Iterator[None]:
-        newest = {key: value for each in self._by_thread.values() for key, value in each.items()}
+        newest = {key: value for each in self.by_thread.values() for key, value in each.items()}
         with contextlib.ExitStack() as resets:
             for variable, value in newest.items():
                 if variable.get(_UNSET) is self._inherited.get(variable, _UNSET):

@@ -23,7 +23,7 @@ import outcome
 import sniffio
 import trio
 
-from muster.runtime._test_variables import as_in_test
+from muster.runtime._test_variables import CHANGED
 from muster.runtime._threads import new_event_loop
 
 if TYPE_CHECKING:
@@ -125,7 +125,9 @@ def call_plain(function: Callable[..., T], *args: Any) -> T:
     library = sniffio.thread_local.name
     sniffio.thread_local.name = None
     try:
-        with as_in_test():
+        if (changed := CHANGED.get()) is None or not changed.by_thread:  # each call comes here
+            return function(*args)
+        with changed.applied():
             return function(*args)
     except (Exception, SystemExit, KeyboardInterrupt):
         raise

@@ -38,6 +38,7 @@ from muster_protocol.base.wire.framing import encode
 from muster_protocol.effects import Effect
 
 _RESULT: Final = operator.attrgetter("result")
+_WALL: Final = operator.attrgetter("wall")
 
 
 class CallId(msgspec.Struct, frozen=True):
@@ -312,9 +313,11 @@ class Gate:
         no space. A reply that is in no finished save stays, because no revision could show
         whether a repeated call is older."""
         surplus = len(self._replies) - self._answers_max
+        oldest_wall = min(map(_WALL, self._replies.values()), default=wall)
+        has_old = surplus > 0 or wall - oldest_wall > REPLY_RETENTION_S  # faster than the loop
         old = [
             session
-            for number, (session, reply) in enumerate(self._replies.items())
+            for number, (session, reply) in enumerate(self._replies.items() if has_old else ())
             if (number < surplus or wall - reply.wall > REPLY_RETENTION_S)
             and session not in self._unsaved_sessions
         ]

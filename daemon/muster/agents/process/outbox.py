@@ -77,7 +77,7 @@ class Outbox:
         for_steps: list[tuple[Answer | RunAction, Output]] = []
         of_steps = self._calls.of_steps
         for effect in effects:
-            bare = bare_effect(effect)
+            bare = effect.effect if isinstance(effect, Caused) else effect  # inline, for speed
             if isinstance(bare, Notify):
                 notices.append(effect)
             elif not isinstance(bare, Answer):

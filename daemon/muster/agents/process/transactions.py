@@ -93,8 +93,9 @@ class Transactions:
         checkpoint = self._plans.checkpoint()
         try:
             effects, started_ids = self._apply(event, cause, now, planned)
-            after = self._state.pending(STATE_BYTES_MAX - self._plans.size)
-            check_size(self._agent.state, len(after), self._plans.size)
+            planned_bytes = self._plans.size
+            after = self._state.pending(STATE_BYTES_MAX - planned_bytes)
+            check_size(self._agent.state, len(after), planned_bytes)
             changed_entries, _ = self._entries.event_changes
             if changed_entries:
                 self._check_entries()
