@@ -153,11 +153,6 @@ class AwakeAgents:
             if key not in self._active and key not in self._asleep:
                 self._asleep.put(key, wall)
 
-    def wake_soon(self, key: str) -> None:
-        """Wake a sleeping agent now, even if it has something to do later."""
-        if key not in self._active:
-            self._asleep.put(key, 0.0)
-
     def active(self, key: str, *, now: float) -> tuple[Wake, ...]:
         """This agent gets a call or a signal."""
         is_awake = self._active.pop(key, None) is not None
@@ -166,6 +161,11 @@ class AwakeAgents:
             return ()
         self._asleep.put(key, None)
         return (Wake(key),)
+
+    def wake_soon(self, key: str) -> None:
+        """Wake a sleeping agent now, even if it has something to do later."""
+        if key not in self._active:
+            self._asleep.put(key, 0.0)
 
     def ended(self, key: str, due: float | None) -> None:
         """This agent has ended. `due`: the wall time at which it must wake again."""

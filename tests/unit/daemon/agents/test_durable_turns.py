@@ -970,9 +970,9 @@ async def test_an_agent_that_has_gone_leaves_only_its_receipts(world, autojump_c
     async def body(agent):
         agent.entries["a"] = await steps(world, "pay")(agent)
 
-    async with Cluster(shop(body, expiry=600 if expires else None)) as cluster:
+    async with Cluster(shop(body, expiry=40_000 if expires else None)) as cluster:
         await go(cluster)
-        await (cluster.advance(1_000) if expires else anna(cluster).call("leave"))
+        await (cluster.advance(50_000) if expires else anna(cluster).call("leave"))
         saved, entries = stored(cluster)
         assert (saved.state, len(entries)) == (b"", 1)
         assert len(await cluster.states("shop")) == 0
