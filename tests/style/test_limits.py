@@ -428,7 +428,8 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
         "receipt of a request": [protocol("agents.journal:OUTCOME_BYTES_MAX"),
                                  protocol("agents.journal:RETENTION_S")],
         "receipts of one agent for the calls of steps": [
-            protocol("agents.journal:STEP_CALLS_MAX"), protocol("agents.journal:STEP_CALL_RETENTION_S"),
+            protocol("agents.journal:STEP_CALLS_MAX"),
+            protocol("agents.journal:STEP_CALL_RETENTION_S"),
             protocol("agents.journal:STEP_CALL_BYTES_MAX"),
             protocol("agents.journal:SMALL_REPLY_BYTES_MAX")],
         "backoff of a failed planned action": [protocol("agents.planned:BACKOFF_FIRST_S"),
