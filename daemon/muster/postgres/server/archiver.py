@@ -237,6 +237,9 @@ class Archiver:
         chains = [*c.chains_of(self._others, c.born_of(own.backups)), *own.chains]
         closed = (replace(each, is_open=each.is_open and is_current) for each in chains)
         try:
+            if is_current:  # in an outage, this server may no longer have that segment
+                for chain in own.chains[-1:]:
+                    tool.last_commit(chain)
             return c.spans_of(list(closed), tool.last_commit)
         except (LocalError, OSError) as error:
             self._log_once(f"the restorable times are unknown: {error}")

@@ -45,6 +45,9 @@ NOTES: Final = "muster"
 """The key of a backup's annotation."""
 
 _FILE: Final = re.compile(r"/(?:([0-9A-F]{24})-[0-9a-f]{40}(?:\.\w+)?|([0-9A-F]{8}\.history))$")
+LAST_COMMITS_MAX: Final = 1_000
+"""Each check of a busy database adds one."""
+
 _COMMIT: Final = re.compile(r"lsn: (\w+)/(\w+), prev \S+ desc: COMMIT\w* (?:\d+: )?(\S+ \S+) UTC")
 
 
@@ -231,6 +234,8 @@ class PgBackRest:
         """See `coverage.LastCommit`. A file's own time would only say when it was archived."""
         key = chain.inventory.stanza, chain.last
         if key not in self._last_commits:
+            if len(self._last_commits) >= LAST_COMMITS_MAX:
+                self._last_commits.clear()
             found = filter(None, (self.commits_in(chain, x) for x in chain.segments_backwards()))
             self._last_commits[key] = max((wall for _, wall in next(found, ())), default=0.0)
         return self._last_commits[key]
