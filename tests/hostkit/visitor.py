@@ -94,12 +94,14 @@ class Website:
         name: str = "",
         authority: str = "",
         timeout_s: float = 8.0,
+        connect_timeout_s: float = CONNECT_TIMEOUT_S,
         keeps_alive: bool = False,
     ) -> None:
         self._address = address, port or (443 if authority else 80)
         self._name = name or address
         self._tls = ssl.create_default_context(cadata=authority) if authority else None
         self._timeout_s = timeout_s
+        self._connect_timeout_s = min(connect_timeout_s, timeout_s)
         self._keeps_alive = keeps_alive
         self._open: socket.socket | None = None
 
@@ -129,7 +131,7 @@ class Website:
             connection.close()
 
     def _connect(self) -> socket.socket:
-        plain = socket.create_connection(self._address, min(CONNECT_TIMEOUT_S, self._timeout_s))
+        plain = socket.create_connection(self._address, self._connect_timeout_s)
         plain.settimeout(self._timeout_s)
         plain.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)  # a dead host resets nothing
         for option in (socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL, socket.TCP_NODELAY):

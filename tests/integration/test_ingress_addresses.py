@@ -1,12 +1,16 @@
 """The ingress at an IPv4 and an IPv6 address, as curl sees it from outside the hosts."""
 
+import contextlib
+import shlex
 import subprocess
+from functools import partial
 
 import pytest
 
 from hostkit import faults
 from hostkit.host import Service
 from hostkit.network import NETWORK
+from hostkit.visitor import Visitor, Website
 from hostkit.waiting import until
 
 pytestmark = [
@@ -71,3 +75,51 @@ def test_both_addresses_move_together_and_are_released(lab, everywhere):
 
     cluster.run("muster stop ingress")
     assert not any(map(held, cluster))
+
+
+SLOW_SERVER = """
+import http.server, time
+
+class Handler(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        time.sleep(float(self.path[1:]))
+        self.send_response(200)
+        self.end_headers()
+
+http.server.ThreadingHTTPServer(("", 8000), Handler).serve_forever()
+"""
+
+
+@pytest.mark.parametrize("command", ["drain {}", "move ingress-address"])
+def test_the_address_of_the_fronts_moves_without_a_failed_request(lab, command):
+    """One request outlasts the front's own `--drain`, and one connection is idle."""
+    cluster = lab.namespaces(3, settings={"worker": {"addresses": ALLOWED[:1]}})
+    options = f"--address {ALLOWED[0]} --user root --data /srv/ingress --internal '*' --drain 3s"
+    cluster.run(f"muster ingress enable --everywhere {options}")
+    (holder,) = (host for host in cluster if host.has_address(IPV4))
+    route = f"--on {cluster.without(holder)[0].name} --route shop.test:8000"
+    cluster.run(f"muster run --name shop {route} -- python3 -c {shlex.quote(SLOW_SERVER)}")
+    until(lambda: cluster.up.succeeds("muster ingress ca"), "there is no CA")
+    times = {"timeout_s": 60, "connect_timeout_s": 30}
+    site = partial(
+        Website, IPV4, name="shop.test", authority=cluster.run("muster ingress ca"), **times
+    )
+    with Visitor(lambda _: site().get("/0")) as ledger:
+        ledger.next_answer()
+    busy = lab.enter_context(contextlib.closing(site(keeps_alive=True)))
+    idle = lab.enter_context(contextlib.closing(site(keeps_alive=True)))
+    idle.get("/0")
+
+    with (
+        Visitor(lambda _: site().get("/0"), "new", interval_s=0.02) as ledger,
+        Visitor(lambda _: busy.get("/0"), "kept", ledger),
+        Visitor(lambda _: site().get("/12"), "slow", ledger, interval_s=3600),
+    ):
+        ledger.next_answer("kept")
+        cluster.run(f"muster {command.format(holder.name)}")
+        assert not holder.has_address(IPV4)
+        ledger.next_answer("new")
+    lab.report(f"{ledger.of('new').summary()}")
+    assert not ledger.failed()
+    assert ledger.of("slow")
+    assert "breaks" not in cluster.run("muster logs ingress-address")

@@ -169,7 +169,7 @@ def _http(settings: Settings, ask_port: int, *more: str) -> Json:
     challenges before it applies any route."""
     port = "" if settings.https_port == 443 else f":{settings.https_port}"
     location = f"https://{{http.request.host}}{port}{{http.request.uri}}"
-    redirect = {"handler": "static_response", "status_code": 308}
+    redirect = {"handler": "static_response", "status_code": 308, "close": True}
     to_haproxy = {"handler": "reverse_proxy", "upstreams": [{"dial": f"127.0.0.1:{ask_port}"}]}
     routes: list[Json] = [
         {"match": [{"path": [HEALTH_PATH, *more]}], "handle": [to_haproxy], "terminal": True},

@@ -19,6 +19,11 @@ from muster_protocol.programs.ingress import IngressReport, NameReport
 REPLACE_INTERVAL_S: Final = 3.0
 """Certificates that come within this time share one new Caddy."""
 
+HANDOVER_POLL_INTERVAL_S: Final = 0.1
+IDLE_AFTER_S: Final = 2.0
+"""A busy client learns from a response that its connection ends. Closing that connection earlier
+could coincide with its next request."""
+
 
 class Front(Controller):
     def __init__(
@@ -28,6 +33,8 @@ class Front(Controller):
         self._published = published
         self._closed_port = closed_port
         self._replacing = trio.Lock()
+        self._former: list[trio.Process] = []
+        """The Caddy processes that finish their requests."""
 
     async def _until_ready(self) -> None:
         """Clients turn from a closed port to another host, but not from a failed handshake."""
@@ -44,31 +51,54 @@ class Front(Controller):
         )
         self._published.needs_new_caddy = False
         self._caddy = await self._children.start_caddy(config)
-        self._nursery.start_soon(self._replace_caddy, config)
+        self._nursery.start_soon(self._follow_certificates, config)
+        self._nursery.start_soon(self._follow_handovers, config)
         self._nursery.start_soon(self._instance.keep_reporting, self._report)
 
-    async def _replace_caddy(self, config: caddy.Json) -> None:
-        """Caddy forgets no certificate on request. So a new one joins it on the same ports, and the
-        old one finishes its requests."""
+    async def _follow_certificates(self, config: caddy.Json) -> None:
+        """Caddy forgets no certificate on request."""
         while True:
             await self._clock.sleep(REPLACE_INTERVAL_S)
-            if not self._published.needs_new_caddy:
-                continue
-            async with self._replacing:
-                note("a certificate was replaced early or late, so a new Caddy takes over")
-                self._published.needs_new_caddy = False
-                old = self._caddy
-                self._caddy = await self._children.start_caddy(config)
-                while not _listens(self._caddy):
-                    await self._clock.sleep(START_POLL_INTERVAL_S)
-                self._nursery.start_soon(self._children.stop, old)
+            if self._published.needs_new_caddy:
+                await self._replace_caddy(config, "a certificate was replaced early or late")
+
+    async def _follow_handovers(self, config: caddy.Json) -> None:
+        """Caddy closes idle connections only when it stops. See `worker.host.handover`."""
+        while True:
+            await self._until_handing_over(is_wanted=True)
+            await self._apply()
+            with self._clock.move_on_after(IDLE_AFTER_S):
+                await self._until_handing_over(is_wanted=False)
+            if self._instance.is_handing_over:
+                await self._replace_caddy(config, "the floating address moves")
+                await self._until_handing_over(is_wanted=False)
+            await self._apply()
+
+    async def _until_handing_over(self, *, is_wanted: bool) -> None:
+        while self._instance.is_handing_over != is_wanted:
+            await self._clock.sleep(HANDOVER_POLL_INTERVAL_S)
+
+    async def _replace_caddy(self, config: caddy.Json, reason: str) -> None:
+        """A new one joins it on the same ports, and the old one finishes its requests."""
+        async with self._replacing:
+            note(f"{reason}, so a new Caddy takes over")
+            self._published.needs_new_caddy = False
+            old = self._caddy
+            self._caddy = await self._children.start_caddy(config)
+            while not _listens(self._caddy):
+                await self._clock.sleep(START_POLL_INTERVAL_S)
+            self._former = [old, *(each for each in self._former if each.returncode is None)]
+            self._nursery.start_soon(self._children.stop, old)
 
     async def _stop_caddy(self) -> None:
         note(f"its health path fails now, and it closes its ports in {self._settings.drain_s:g} s")
         await self._apply()
         await self._clock.sleep(self._settings.drain_s)
+        await self._until_handing_over(is_wanted=False)  # a closed port would refuse visitors
         await self._replacing.acquire()  # for good
         await self._children.stop(self._caddy)
+        for each in self._former:
+            await each.wait()
 
     def _entries_for(self, names: Sequence[str]) -> dict[str, str]:
         entries = {f"name:{name}/": "yes" for name in names if name in self._published.certificates}
@@ -76,6 +106,8 @@ class Front(Controller):
             entries["thumbprint"] = self._published.thumbprint
         if self._instance.is_stopping:
             entries["drains"] = "yes"
+        if self._instance.is_stopping or self._instance.is_handing_over:
+            entries["closes"] = "yes"
         return entries
 
     def _report(self) -> IngressReport:

@@ -139,8 +139,8 @@ frontend traffic from common
     http-request redirect code 308 location %[var(txn.slot)]%[pathq] if is_redirect
     http-request return status 503 {plain} "This site is stopped.\\n" if is_stopped
 {forward}
-    acl drains var(txn.bank),concat(drains),{find} -m found
-    http-after-response set-header {close} 1 if drains !{{ status 101 }}
+    acl closes var(txn.bank),concat(closes),{find} -m found
+    http-after-response set-header {close} 1 if closes !{{ status 101 }}
     use_backend reads%[var(txn.slot)] if is_read !has_body {{ sc_http_req_cnt(0) eq 1 }}
     use_backend writes%[var(txn.slot)]
 """

@@ -16,7 +16,7 @@ from muster.client.aio import AsyncClient
 from muster.ingress.children import note
 from muster.ingress.probes import latest_first
 from muster_protocol.errors import MusterError
-from muster_protocol.programs import ingress
+from muster_protocol.programs import fronts, ingress
 
 REPORT_INTERVAL_S: Final = 1.0
 
@@ -43,8 +43,14 @@ class Instance:
         self.acme_root = acme_root if acme_root.exists() else None
         secrets = os.environ.get("MUSTER_SECRETS")
         self.given = latest_first(Path(secrets).iterdir()) if secrets else []
+        self._handover_flag = os.environ.get(fronts.HANDOVER_VARIABLE, "")
         self.is_stopping = False
         self._failing: set[str] = set()
+
+    @property
+    def is_handing_over(self) -> bool:
+        """Whether the worker waits for the end of the connections, to move the floating address."""
+        return bool(self._handover_flag) and Path(self._handover_flag).exists()
 
     @contextlib.contextmanager
     def trying(self, action: str) -> Iterator[None]:

@@ -34,6 +34,7 @@ from muster.worker.health import why_unreachable
 from muster.worker.holders import Holders
 from muster.worker.host.config_files import ConfigFiles
 from muster.worker.host.gpus import Gpus
+from muster.worker.host.handover import Handover
 from muster.worker.host.host_command import INSTANCE_VARIABLES, Commands, ProcessSpec
 from muster.worker.host.ingress_command import ingress_command, why_no_ingress
 from muster.worker.host.postgres_command import postgres_command, why_no_postgres
@@ -99,6 +100,10 @@ class Drivers(msgspec.Struct, eq=False, kw_only=True):
     @property
     def holders(self) -> Holders:
         return Holders(self.runner, self.attachments, root=self.runtime / "holder")
+
+    @property
+    def handover_flag(self) -> Path:
+        return self.runtime / "handover"
 
     def of(self, task: Task) -> WorkloadDriver[workloads.Workload]:
         match workload := workloads.workload_of(task):
@@ -212,6 +217,7 @@ class IngressDriver(CommandDriver):
     def _completed(self, command: ProcessSpec, instance: OrderedInstance) -> ProcessSpec:
         instance.variables[ingress.LISTEN_VARIABLE] = self._settings(instance.run.task).listen
         instance.variables[ingress.SECOND_LISTEN_VARIABLE] = _second_ip(instance.run.task)
+        instance.variables[fronts.HANDOVER_VARIABLE] = str(self.host.handover_flag)
         role = (ingress.ISSUER_ARGUMENT,) if ingress.is_issuer(instance.run.task) else ()
         return with_variables(ingress_command(command, *role), instance)
 
@@ -304,7 +310,17 @@ class AddressDriver(WorkloadDriver[workloads.Address]):
         return reason or await self.host.checks.why_fails(check, self.workload.where)
 
     async def run(self, instance: OrderedInstance, log: InstanceLog) -> ExitStatus:
-        return await self.host.runner.watch(instance, AddressOnly(), log)
+        running = AddressOnly()
+        status = await self.host.runner.watch(instance, running, log)
+        task = instance.run.task
+        if (url := fronts.followed_url(task)) and self.host.is_running(ingress.FRONT):
+            host = self.host
+            uid = host.commands.accounts.find(task.user).uid
+            addresses = host.runner.held_addresses
+            handover = Handover(instance, addresses, host.clock, host.handover_flag, uid)
+            with running.lingering:
+                await handover.run(url, log.note)
+        return status
 
 
 class ContainerDriver(WorkloadDriver[Container]):

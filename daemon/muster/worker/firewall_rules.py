@@ -93,6 +93,12 @@ def closing(address: str) -> list[Drop]:
     ]
 
 
+def deferring(address: str, version: int) -> list[Drop]:
+    """New TCP connections to this address get no reply, so their clients try again."""
+    nft = f"{FAMILIES[version]} daddr {address} tcp flags & (syn | ack) == syn"
+    return [Drop("input", nft, f"-d {address} -p tcp --syn")]
+
+
 def confining(address: str, port: int) -> Iterator[Rule]:
     """Only this host's processes and containers reach this port of a local address. The sender's
     address would prove nothing, so the interface decides."""

@@ -109,6 +109,8 @@ class AddressOnly:
 
     def __init__(self) -> None:
         self.is_up = already_set()
+        self.lingering = trio.CancelScope()
+        """Cancelled when it is killed. For what takes time after `wait`."""
         self._end = trio.Event()
 
     def ask_to_stop(self) -> None:
@@ -116,6 +118,7 @@ class AddressOnly:
 
     def kill(self) -> None:
         self._end.set()
+        self.lingering.cancel()
 
     async def wait(self) -> ExitStatus:
         await self._end.wait()

@@ -30,7 +30,14 @@ FRONT_CHECK: Final = "muster-ingress-serves"
 CERTIFICATES_PER_REQUEST: Final = 25
 
 REQUESTS_TIMEOUT_S: Final = 30.0
-"""After `Settings.drain_s`, a front that stops gives its running requests so long."""
+"""After `Settings.drain_s`, a front that stops gives its running requests so long. The floating
+address waits as long before it moves."""
+
+LAST_REQUESTS_TIMEOUT_S: Final = 5.0
+"""Requests that began during that wait get so much longer, while new connections wait."""
+
+HANDOVER_VARIABLE: Final = "MUSTER_INGRESS_HANDOVER"
+"""The worker sets it to a file that exists while the floating address is about to move."""
 
 FileName = Annotated[str, msgspec.Meta(pattern=r"^\w[\w@.-]*\Z")]
 
@@ -90,6 +97,12 @@ def followed_url(task: Task) -> str:
     """The health path that the address of the fronts follows; "" for any other task."""
     command, _, url = task.where[-1].partition(" ") if task.where else ("", "", "")
     return url if command == FRONT_CHECK else ""
+
+
+def stop_timeout_s(task: Task) -> float:
+    """How long an instance of any task may take to stop."""
+    handover_s = REQUESTS_TIMEOUT_S + LAST_REQUESTS_TIMEOUT_S if followed_url(task) else 0.0
+    return task.stop_within_s + handover_s
 
 
 def is_part(task: Task) -> bool:

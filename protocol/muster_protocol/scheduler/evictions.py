@@ -320,7 +320,7 @@ class Evictions:
 
     def _eviction(self, session: str, evicted: list[Held], stored: StoredPrograms) -> Eviction:
         programs = (stored.programs.get(name) for (name, _), _ in evicted)
-        stops = [each.record.task.stop_within_s if each else EVICT_AFTER_S for each in programs]
+        stops = [fronts.stop_timeout_s(x.record.task) if x else EVICT_AFTER_S for x in programs]
         within_s = max(stops) + STOP_MARGIN_S
         if any(entry.record.origin is not None for _, entry in evicted):
             is_hanging = self._sessions.is_hanging(session)

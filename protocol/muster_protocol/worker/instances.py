@@ -35,6 +35,7 @@ from muster_protocol.programs.exchange import (
     RunInstance,
     StopInstance,
 )
+from muster_protocol.programs.fronts import stop_timeout_s
 from muster_protocol.programs.orders import Orders
 from muster_protocol.programs.reasons import Code, Reason
 from muster_protocol.programs.records import Task
@@ -88,7 +89,7 @@ class Instances:
         a value, its user's `stop_within_s` counts."""
         if instance.has_ended:
             return
-        by = now + instance.run.task.stop_within_s if kill_by is None else kill_by
+        by = now + stop_timeout_s(instance.run.task) if kill_by is None else kill_by
         if not instance.was_asked_to_stop and instance.phase is not Phase.STOPPING:
             self._effects.append(AskToStop(instance.key))
             instance.kill_at = by

@@ -8,6 +8,7 @@
   addresses. An address without a program is exempt: it exists to lead to others.
 * Podman cannot publish a port on an address that the host lacks. So such a version on trial has its
   address from the start, but that is closed until the verdict.
+* The address of the fronts takes no new connections just before it moves (`handover`).
 
 A host that needs none of these rules needs no packet filter.
 """
@@ -79,6 +80,7 @@ class Firewall:
         self._bridges: list[str] = []
         self._attachments: list[Attachment] = []
         self._entries: list[Address] = []
+        self._leaving: list[Sequence[str]] = []
         self._members: dict[str, float] = {}
         """Their addresses, each with the time at which it expires."""
         self._installed: dict[int, list[Rule]] = {}
@@ -157,6 +159,10 @@ class Firewall:
     def confining(self, entry: Address) -> contextlib.AbstractAsyncContextManager[None]:
         """The rules for the entry of a database. Errors: CannotStart."""
         return self._with(self._entries, entry)
+
+    def deferring(self, addresses: Sequence[str]) -> contextlib.AbstractAsyncContextManager[None]:
+        """The rules for floating addresses that are about to move. Errors: CannotStart."""
+        return self._with(self._leaving, addresses)
 
     async def update(self) -> None:
         """Install the rules if they have changed, as after a verdict. Errors: CannotStart."""
@@ -237,6 +243,8 @@ class Firewall:
         rules[4] += self._between_programs()
         for entry in self._entries:
             rules[4] += firewall_rules.confining(entry.host, entry.port)
+        for each in (ipaddress.ip_interface(x) for addresses in self._leaving for x in addresses):
+            rules[each.version] += firewall_rules.deferring(str(each.ip), each.version)
         return {version: list(dict.fromkeys(each)) for version, each in rules.items() if each}
 
     def _sources(self, version: int) -> list[Network]:

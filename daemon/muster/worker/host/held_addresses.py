@@ -82,11 +82,22 @@ class HeldAddresses:
                         await self._clock.sleep(POLL_INTERVAL_S)
                 yield
             finally:
-                if instance in self._holders:
-                    self._holders.remove(instance)
-                    for address in task.addresses:
-                        if all(address not in other.run.task.addresses for other in self._holders):
-                            self._addresses.drop(address)
+                self._release(instance)
+
+    @contextlib.asynccontextmanager
+    async def leaving(self, instance: OrderedInstance) -> AsyncIterator[None]:
+        """Take no new connections at the address of an instance, and give that up at the end.
+        Errors: CannotStart."""
+        async with self._firewall.deferring(instance.run.task.addresses):
+            yield
+            self._release(instance)
+
+    def _release(self, instance: OrderedInstance) -> None:
+        if instance in self._holders:
+            self._holders.remove(instance)
+            for address in instance.run.task.addresses:
+                if all(address not in other.run.task.addresses for other in self._holders):
+                    self._addresses.drop(address)
 
     @contextlib.asynccontextmanager
     async def of_entry(self, entry: Address) -> AsyncIterator[None]:

@@ -1,0 +1,117 @@
+"""Gives up the floating address of the fronts without breaking a request.
+
+A connection cannot follow its address to another host, and one that is refused is a failed request.
+But a client repeats a SYN that gets no reply. So:
+
+1. A file asks the front to close its idle connections, and each other one after its response. It
+   goes on accepting new ones, so slow requests cost nobody else any time.
+2. Once the open connections end quickly, the firewall drops each SYN.
+3. The address goes when the last connection has ended. The repeated SYNs reach the next host.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ipaddress
+import math
+import sys
+from collections.abc import Callable, Collection, Iterator
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from muster.base.world import Clock
+from muster.worker.health import why_unreachable
+from muster.worker.host.held_addresses import HeldAddresses
+from muster.worker.instances import CannotStart, OrderedInstance
+from muster_protocol.programs.fronts import LAST_REQUESTS_TIMEOUT_S, REQUESTS_TIMEOUT_S
+
+POLL_INTERVAL_S: Final = 0.05
+
+QUICK_S: Final = 0.5
+"""New connections wait about this long, which is less than a client's first retransmission."""
+
+REPLY_TIMEOUT_S: Final = 2.0
+"""A front that takes longer hangs, and would finish no request."""
+
+OPEN_STATES: Final = ("01", "03", "04", "08", "09")
+"""ESTABLISHED, SYN_RECV, FIN_WAIT1, CLOSE_WAIT and LAST_ACK: the client may still get data."""
+
+Connection = tuple[str, str]
+"""Its two ends, as the kernel prints them."""
+
+
+class Handover(msgspec.Struct, eq=False):
+    """`flag`: the file that the front watches. `uid`: the front's user."""
+
+    instance: OrderedInstance
+    addresses: HeldAddresses
+    clock: Clock
+    flag: Path
+    uid: int
+
+    async def run(self, health_url: str, note: Callable[[str], object]) -> None:
+        """Returns when the instance may end."""
+        if self._connections() and await self._hangs(health_url):
+            return
+        try:
+            with self._flagged():
+                streams = await self._until_quick()
+                async with self.addresses.leaving(self.instance):
+                    with self.clock.move_on_after(LAST_REQUESTS_TIMEOUT_S):
+                        await self._until(lambda now: now <= streams)
+                    if broken := len(self._connections()):
+                        note(f"its move breaks {broken} of the front's connections")
+        except (CannotStart, OSError) as error:
+            note(f"its move may break requests: {error}")
+
+    async def _hangs(self, health_url: str) -> bool:
+        with self.clock.move_on_after(REPLY_TIMEOUT_S) as waiting:
+            await why_unreachable(health_url, self.clock, within_s=math.inf)
+        return waiting.cancelled_caught
+
+    @contextlib.contextmanager
+    def _flagged(self) -> Iterator[None]:
+        self.flag.touch()
+        try:
+            yield
+        finally:
+            self.flag.unlink()
+
+    async def _until_quick(self) -> set[Connection]:
+        """Returns the connections that have outlasted the whole wait."""
+        first = self._connections()
+        with self.clock.move_on_after(REQUESTS_TIMEOUT_S):
+            while True:
+                began = self.clock.now()
+                await self._until(self._connections().isdisjoint)
+                if self.clock.now() - began <= QUICK_S:
+                    break
+        return first & self._connections()
+
+    async def _until(self, is_done: Callable[[set[Connection]], bool]) -> None:
+        while not is_done(self._connections()):
+            await self.clock.sleep(POLL_INTERVAL_S)
+
+    def _connections(self) -> set[Connection]:
+        ips = [each.partition("/")[0] for each in self.instance.run.task.addresses]
+        return set(open_connections(ips, self.uid))
+
+
+def open_connections(ips: Collection[str], uid: int) -> Iterator[Connection]:
+    """The TCP connections of a user at these local addresses. psutil would read the descriptors of
+    all processes, and miss a closed socket that still has data to send."""
+    forms = [*ips, *(f"::ffff:{ip}" for ip in ips if "." in ip)]
+    printed = {_printed(ipaddress.ip_address(each).packed) for each in forms}
+    for table in filter(Path.exists, (Path("/proc/net/tcp"), Path("/proc/net/tcp6"))):
+        for line in table.read_text().splitlines()[1:]:
+            _, local, remote, state, _, _, _, owner, _, inode, *_ = line.split()
+            is_ours = int(owner) == uid or inode == "0"
+            if is_ours and state in OPEN_STATES and local.partition(":")[0] in printed:
+                yield local, remote
+
+
+def _printed(ip: bytes) -> str:
+    words = (int.from_bytes(ip[at : at + 4], sys.byteorder) for at in range(0, len(ip), 4))
+    return "".join(f"{word:08X}" for word in words)
