@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from muster_protocol.base import features
 from muster_protocol.programs.addresses import address_conflicts
+from muster_protocol.programs.conditions import serves
 from muster_protocol.programs.declare import exclusive_claims
 from muster_protocol.programs.exchange import InstanceState, Phase
 from muster_protocol.programs.host_ports import claimed_ports
@@ -41,6 +42,7 @@ from muster_protocol.scheduler.placement import Choice, is_awaited, is_refusal
 from muster_protocol.scheduler.starting_hosts import HOST_START_TIMEOUT_S
 from muster_protocol.scheduler.stored import InstanceKey
 from muster_protocol.store.commands import DeletePrefix
+from muster_protocol.types import NodeId
 
 PREFERRED_TIMEOUT_S: Final = 5.0
 """How long an instance waits for the check of a preferred host. There is no automatic failback, so
@@ -256,7 +258,26 @@ class Plan:
         if not kind.may_move(decision, self, instance, allocation):
             return False
         choice = self.find_host(instance, allocation)
+        if choice is None and self._is_spare(instance, allocation):
+            del decision.refused[instance]
+            return True
         return choice is not None and choice.node != allocation.node
+
+    def _is_spare(self, instance: InstanceKey, allocation: Allocation) -> bool:
+        """Whether an instance that no other host takes may stop, because its host is about to
+        reboot, and another instance serves."""
+        decision = self._decision
+        drain = self._stored.drains.get(NodeId(allocation.node))
+        will_boot = drain is not None and drain.record.boot and self._hosts.drains(allocation.node)
+        program = self._kinds[instance[0]].program
+        if not will_boot or program.keyed or instance not in decision.refused:
+            return False
+        others = ((instance[0], slot) for slot in decision.slots(instance[0], program))
+        return any(
+            serves(decision.condition(each)) and each not in decision.leaving
+            for each in others
+            if not self._hosts.drains(decision.allocation(each).node)
+        )
 
     def _may_leave(self, instance: InstanceKey, allocation: Allocation) -> bool:
         """Whether a planned stop can begin. It takes the instance away from its clients, so its

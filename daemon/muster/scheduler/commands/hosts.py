@@ -8,9 +8,11 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from muster.control.cli import render
 from muster.control.cli.context import Command, Exit
+from muster.control.cli.parser import seconds
 from muster.control.cli.render import Block, Table
 from muster_protocol.base import features
 from muster_protocol.control.bases import DoneResult
+from muster_protocol.programs.conditions import serves
 from muster_protocol.programs.released_reasons import OF_NOTE, failed_hosts, link_warning, received
 
 if TYPE_CHECKING:
@@ -19,6 +21,7 @@ if TYPE_CHECKING:
 
     from muster.control.cli.context import Context
     from muster.control.cli.parser import Parser
+    from muster.scheduler.commands.verdicts import Start
     from muster_protocol.control.programs import (
         BalanceResult,
         DataRow,
@@ -272,6 +275,12 @@ def _drain_arguments(parser: Parser) -> None:
     parser.add_argument(
         "--no-vote", action="store_true", help="do not ask the hosts, nor count database servers"
     )
+    parser.add_argument(
+        "--wait",
+        type=seconds,
+        metavar="S",
+        help="wait up to S seconds while a host or a database objects to the drain",
+    )
 
 
 def _undrain_arguments(parser: Parser) -> None:
@@ -357,7 +366,8 @@ def _drain(args: argparse.Namespace, context: Context) -> int:
 
     context.require("hosts.drain")
     host = context.client.info(args.node).member.name
-    begun = until_accepted(context, partial(_begin_drain, args, context, host, set()))
+    begin = partial(_begin_drain, args, context, host, set())
+    begun = until_accepted(context, begin, wait_s=args.wait)
     if begun is None:
         return Exit.FAILED
     listed, bound, databases, is_checked = begun
@@ -369,7 +379,8 @@ def _drain(args: argparse.Namespace, context: Context) -> int:
         context.terminal.note(f"to run it elsewhere, first: muster move {bound[0]} --to HOST")
     if any(row.program is not None and row.program.data for row in listed.programs):
         _await_trials(context, host)
-    _until_drained(context, host, [row for row in listed.programs if row.name not in bound])
+    moved = [row for row in listed.programs if row.name not in bound]
+    _until_drained(context, host, moved, until_boot=args.until_boot)
     until_blobs_copied(context, host)
     context.show(DoneResult(message=f"{host} is empty"), render.done)
     return Exit.OK
@@ -402,7 +413,9 @@ def _await_trials(context: Context, host: str) -> None:
             context.terminal.note(f"the new version of {start.name} has failed, and is rolled back")
 
 
-def _until_drained(context: Context, host: str, before: list[ProgramRow]) -> None:
+def _until_drained(
+    context: Context, host: str, before: list[ProgramRow], *, until_boot: bool
+) -> None:
     """Wait until a host is empty, and its services work on others. `before`: the programs before
     the drain. Errors: NotDone, which names those that stay, and those that do not work."""
     from muster.scheduler.commands import waiting
@@ -425,7 +438,8 @@ def _until_drained(context: Context, host: str, before: list[ProgramRow]) -> Non
         if not (program.everywhere or program.task.once):
             starts.append(Start(row.name, slots=() if program.keyed else slots))
     if starts:
-        until_all_over(context, starts)
+        after = until_all_over(context, starts)
+        starts = [x for x in starts if not (until_boot and _awaits_boot(context, x, after, host))]
     lines = [str(start.error) for start in starts if start.error is not None]
     if names := ", ".join(start.name for start in starts if start.error is not None):
         lines.append(f"these programs have left {host}, but do not work elsewhere yet: {names}")
@@ -433,6 +447,15 @@ def _until_drained(context: Context, host: str, before: list[ProgramRow]) -> Non
         raise waiting.NotDone("\n".join([*lines, str(stuck)]), stuck.hint)
     if lines:
         raise waiting.NotDone("\n".join(lines), f"muster undrain {host} lets it take them again")
+
+
+def _awaits_boot(context: Context, start: Start, listed: ProgramsResult, host: str) -> bool:
+    """Whether a program serves with fewer instances until the host is back. A note says so."""
+    instances = (x for row in listed.programs if row.name == start.name for x in row.copies)
+    lacks_host = start.error is not None and start.error.is_about_hosts
+    if is_spare := lacks_host and any(serves(each.judged) for each in instances):
+        context.terminal.note(f"{start.name} has fewer instances until {host} is back")
+    return is_spare
 
 
 def _undrain(args: argparse.Namespace, context: Context) -> int:

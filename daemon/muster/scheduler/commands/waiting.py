@@ -191,21 +191,24 @@ def call_with_retry(
         reporter.clear()
 
 
-def until_accepted(context: Context, request: Callable[[], R], name: str = "") -> R:
+def until_accepted(
+    context: Context, request: Callable[[], R], name: str = "", *, wait_s: float | None = None
+) -> R:
     """Return `request()`, and repeat it while its refusal is temporary. `name`: of the program.
-    Errors: as `Client.call`."""
+    `wait_s`: repeat it for so long after any conflict. Errors: as `Client.call`."""
     reporter = Reporter(context)
     deadline = math.inf
+    timeout_s = wait_s or REPLY_TIMEOUT_S
     try:
         while True:
             try:
                 return request()
             except Conflict as error:
-                if not error.details.get(TEMPORARY):
+                if not (wait_s or error.details.get(TEMPORARY)):
                     raise
-                deadline = min(deadline, now() + REPLY_TIMEOUT_S)  # a request may ask the user
+                deadline = min(deadline, now() + timeout_s)  # a request may ask the user
                 if now() > deadline:
-                    error.hint = f"nothing has changed in {short_duration(REPLY_TIMEOUT_S)}"
+                    error.hint = f"nothing has changed in {short_duration(timeout_s)}"
                     raise
                 reporter.show([Activity(name=name, text=f"not yet: {error}")], now=now())
             sleep(None)

@@ -234,3 +234,13 @@ def test_a_drain_until_the_next_boot_waits_until_a_new_leader_has_heard_the_host
     site.cluster.elect()
     outcome, _ = site.muster("drain", "h2", "--until-boot")
     assert (outcome.code, outcome.out) == (0, "h2 is empty\n"), outcome.stderr
+
+
+def test_only_a_drain_until_the_next_boot_stops_a_spare_instance(site):
+    site.muster("run", "--name", "web", "--replicas", "3", "--", "serve")
+    assert "web stays on h2" in site.muster("drain", "h2")[0].stderr
+    outcome, _ = site.muster("drain", "h2", "--until-boot")
+    assert (outcome.code, outcome.out) == (0, "h2 is empty\n"), outcome.stderr
+    assert "web has fewer instances until h2 is back" in outcome.stderr
+    assert site.muster("drain", "h1", "--until-boot")[0].code == 0
+    assert "web stays on h0" in site.muster("drain", "h0", "--until-boot")[0].stderr
