@@ -10,10 +10,12 @@ import msgspec
 from muster_protocol.control.bases import (
     ADMIN,
     DEPLOY_ALL,
+    VIEW_ALL,
     VIEW_FILTER,
     VIEW_NAME,
     DoneResult,
     Method,
+    NoParams,
     Params,
     Result,
 )
@@ -103,6 +105,13 @@ class DatabasesResult(Result, frozen=True, kw_only=True):
     schema: str = "muster.postgres/1"
     databases: list[DatabaseRow]
     removed: dict[str, list[str]] = {}
+
+
+class VersionsResult(Result, frozen=True, kw_only=True):
+    """The major versions of PostgreSQL on the daemon's own host."""
+
+    schema: str = "muster.postgres-versions/1"
+    versions: list[int]
 
 
 class UserParams(DatabaseParams, frozen=True, kw_only=True):
@@ -251,6 +260,7 @@ class PatroniWrittenResult(Result, frozen=True, kw_only=True):
 
 POSTGRES_METHODS: Final[Mapping[str, Method]] = {
     "postgres.list": Method("read", VIEW_FILTER, DatabasesParams, DatabasesResult),
+    "postgres.versions": Method("read", VIEW_ALL, NoParams, VersionsResult),
     "postgres.user": Method("command", DEPLOY_ALL, UserParams, UserResult),
     "postgres.give": Method("idempotent", DEPLOY_ALL, GiveParams, DoneResult),
     "postgres.await-backup": Method("idempotent", ADMIN, AwaitBackupParams, DoneResult),

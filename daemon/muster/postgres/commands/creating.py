@@ -6,15 +6,15 @@ import getpass
 import ipaddress
 import os
 from collections.abc import Mapping, Sequence
-from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from muster.client.errors import Conflict
+from muster.client.errors import Conflict, Unsupported
 from muster.control.cli.context import Context
 from muster.control.cli.parser import Misused
 from muster.postgres.commands import operating, servers
+from muster.postgres.installed import installed_versions
 from muster.scheduler.commands import retries, waiting
 from muster.scheduler.commands.verdicts import until_up
 from muster_protocol.errors import UsageError
@@ -199,7 +199,7 @@ def _new(args: argparse.Namespace, context: Context) -> dict[str, Program]:
         listed = waiting.until_hosts_started(context, named)
     hosts = [each.name for each in listed.hosts if not each.is_drained]
     directory = os.path.normpath(args.data or f"{d.DIRECTORY}/{args.name}")
-    version = _newest_version() if args.pg_version is None else args.pg_version
+    version = _newest_version(context) if args.pg_version is None else args.pg_version
     settings = _settings(args, d.Settings(directory=directory, version=version))
     is_local = all(x.address.startswith("127.") for x in context.requests.members().members)
     if is_local and settings.address:
@@ -228,12 +228,16 @@ def _changed(args: argparse.Namespace, before: Program) -> dict[str, Program]:
     return programs | {args.name: replace(before, task=task, is_wanted=True)}
 
 
-def _newest_version() -> int:
-    servers = Path("/usr/lib/postgresql").glob("[0-9][0-9]/bin/postgres")
-    if versions := [int(each.parents[1].name) for each in servers]:
+def _newest_version(context: Context) -> int:
+    """That of the host that answers. A laptop has none, or another one."""
+    try:
+        versions: list[int] = context.client.call("postgres.versions").versions
+    except Unsupported:  # an earlier release
+        versions = installed_versions()
+    if versions:
         return max(versions)
     fix = "on each host: apt-get install patroni postgresql; or name theirs with --pg-version"
-    raise waiting.NotDone("this machine has no PostgreSQL to take the version from", fix)
+    raise waiting.NotDone("this host has no PostgreSQL to take the version from", fix)
 
 
 def _fitting_hosts(

@@ -91,7 +91,7 @@ def _create_arguments(parser: Parser) -> None:
         ),
         "pg-version": (
             "N",
-            "major version (default: the newest in /usr/lib/postgresql)",
+            "major version (default: the newest in a host's /usr/lib/postgresql)",
             {"type": count},
         ),
         "data": ("DIR", "its directory (default: /var/lib/postgresql/muster/NAME)", {}),

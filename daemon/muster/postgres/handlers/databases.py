@@ -9,12 +9,13 @@ from msgspec.structs import replace
 
 from muster.control.requests import Caller
 from muster.postgres.handlers.stored import StoredDatabase, no_database
+from muster.postgres.installed import installed_versions
 from muster.scheduler.handlers.given_secrets import given_key
 from muster.scheduler.handlers.leader import LeaderHandlers
 from muster_protocol.base import features
 from muster_protocol.base.wire.membership import MemberState
 from muster_protocol.control import postgres as p
-from muster_protocol.control.bases import DoneResult
+from muster_protocol.control.bases import DoneResult, NoParams
 from muster_protocol.control.connection import TEMPORARY
 from muster_protocol.errors import LocalError, Refused
 from muster_protocol.programs.postgres import generations as g
@@ -58,6 +59,10 @@ class DatabaseHandlers(LeaderHandlers):
             if name not in overview.programs and caller.rights.covers("view", name)
         }
         return p.DatabasesResult(databases=rows, removed=removed)
+
+    async def postgres_versions(self, _params: NoParams, _caller: Caller) -> p.VersionsResult:
+        versions = await self._node.world.offload.run(installed_versions, kind="stat")
+        return p.VersionsResult(versions=versions)
 
     def _row(self, overview: Overview, name: str) -> p.DatabaseRow:
         names = self._node.names()

@@ -53,7 +53,7 @@ NEEDS = {
         patroni.confirm patroni.entry patroni.tunnel patroni.secrets patroni.keys patroni.write
         patroni.repository""",
     ("view", "all"): """info agents discovery keys votes debug.metrics hosts.fences health
-        health.history health.performance""",
+        health.history health.performance postgres.versions""",
     ("use", "any"): """leases.open leases.renew leases.end queues.vouch signals.tail
         ingress.backends ingress.report ingress.publish ingress.published blobs.open""",
     ("use", "named"): """kv.get kv.put kv.delete kv.list kv.watch kv.transact kv.delete-prefix

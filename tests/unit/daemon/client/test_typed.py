@@ -52,6 +52,7 @@ def test_each_request_has_a_typed_method() -> None:
         *(f"patroni.{each}" for each in ("secrets", "tunnel", "write")),
         "postgres.archive",
         *(f"postgres.{each}" for each in ("await-backup", "found", "give", "list", "user")),
+        "postgres.versions",
         "programs.removed-folders",
         "queues.vouch",
     ]
