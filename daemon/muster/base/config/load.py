@@ -137,6 +137,8 @@ class ConfigFault(msgspec.Struct, frozen=True):
 class ConfigInvalid(ConfigError):
     """All mistakes in a configuration, one line each."""
 
+    hint = ""
+
     def __init__(self, faults: Iterable[ConfigFault]) -> None:
         self.faults = tuple(faults)
         super().__init__("\n".join(str(fault) for fault in self.faults))
@@ -192,17 +194,18 @@ def load_config(
     *,
     flags: Mapping[str, Any] = types.MappingProxyType({}),
     host: ConfigHost | None = None,
+    text: str | None = None,
 ) -> Loaded:
     """The effective configuration. `flags`: `section.key` -> text or value.
 
-    `path` None means $MUSTER_CONFIG, or the default path if there is a file. Errors: ConfigInvalid
-    with all mistakes.
+    `path` None means $MUSTER_CONFIG, or the default path if there is a file. `text` takes the place
+    of its content. Errors: ConfigInvalid with all mistakes.
     """
     host = host or ConfigHost.here()
     layers = _Layers()
     file = configured_file(path, host)
     if file:
-        _read_file(file, layers)
+        _read_file(file, text, layers)
     _read_environment(host.environ, layers)
     for key, value in flags.items():
         layers.set(key, value, f"flag {key}", textual=isinstance(value, str))
@@ -289,10 +292,10 @@ class _Layers:
 # --- the layers ---------------------------------------------------------------------------------
 
 
-def _read_file(file: str, layers: _Layers) -> None:
+def _read_file(file: str, text: str | None, layers: _Layers) -> None:
     """Errors: ConfigInvalid if the file cannot be read or parsed. Other faults are collected."""
     try:
-        text = read_text(file, bytes_max=FILE_BYTES_MAX)
+        text = read_text(file, bytes_max=FILE_BYTES_MAX) if text is None else text
         tables = parse_toml(text, file)
     except OSError as error:
         raise ConfigInvalid([ConfigFault(file, f"cannot be read: {error.strerror}")]) from error

@@ -123,10 +123,10 @@ def _keys(text: str) -> Iterator[tuple[int, list[str]]]:
     """The line of each statement that has keys, with the dotted paths of these."""
     table: tuple[str, ...] = ()
     line = 1
-    for statement in _statements(text):
+    for statement in statements_of(text):
         parsed = tomllib.loads(statement)
         if statement.lstrip().startswith("["):
-            table = _header(parsed)
+            table = header_of(parsed)
             yield line, [".".join(table)]
         elif parsed:
             yield line, [".".join((*table, *path)) for path in _paths(parsed)]
@@ -138,7 +138,12 @@ def without_strings(text: str) -> str:
     return _TOKEN.sub(lambda token: token[0] if len(token[0]) == 1 else '""', text)
 
 
-def _statements(text: str) -> Iterator[str]:
+def comments_of(text: str) -> list[str]:
+    """The comments in valid TOML."""
+    return [token for token in _TOKEN.findall(text) if token.startswith("#")]
+
+
+def statements_of(text: str) -> Iterator[str]:
     """The statements, with their line ends. An empty line is one, too."""
     start = 0
     depth = 0
@@ -153,7 +158,7 @@ def _statements(text: str) -> Iterator[str]:
     yield text[start:]
 
 
-def _header(parsed: Any) -> tuple[str, ...]:
+def header_of(parsed: Any) -> tuple[str, ...]:
     """`[a.b]` parses to {"a": {"b": {}}}, `[[a]]` to {"a": [{}]}."""
     path: list[str] = []
     while isinstance(parsed, dict) and parsed:

@@ -1,4 +1,4 @@
-"""`muster config`: check, show, reload or explain the settings of a daemon."""
+"""`muster config`: check, show, change, reload or explain the settings of a daemon."""
 
 from __future__ import annotations
 
@@ -25,6 +25,7 @@ muster config check /etc/muster/muster.toml
 muster config show                       # settings from the file and the environment
 muster config show --effective           # every setting, with its origin
 muster config show --running             # the settings that the daemon uses
+muster config set log.level=debug 'worker.data=["/srv"]'
 muster config reload                     # make the daemon reload file and secrets
 muster config example                    # every setting with its default and what it does
 """
@@ -64,6 +65,10 @@ def arguments(parser: Parser) -> None:
     show.add_argument(
         "--running", action="store_true", help="show the settings that the daemon runs with"
     )
+    change = verbs.add("set", "change settings in this host's file, validate it, and reload it")
+    change.add_argument(
+        "settings", nargs="+", metavar="SECTION.KEY=VALUE", help="a value in TOML, or a plain text"
+    )
     verbs.add("reload", "reload the daemon's configuration and secrets")
     verbs.add("example", "print an example configuration that explains every setting")
 
@@ -77,6 +82,8 @@ def run(args: argparse.Namespace, context: Context) -> int:
         example = resources.files("muster.base.config").joinpath("example.toml")
         context.terminal.write_data(example.read_text(encoding="utf-8"))
         return Exit.OK
+    if args.verb == "set":
+        return _set(args, context)
     if args.verb == "reload":
         secrets = [] if context.names_socket else _find_daemon(context)
         result = context.client.admin.reload_config(secrets)
@@ -103,6 +110,36 @@ def run(args: argparse.Namespace, context: Context) -> int:
     elif not loaded.path and _system_config_hint():
         what = "these are the settings for a daemon that you start as your own user"
         context.terminal.note(f"{what}; for another daemon, name its file{_system_config_hint()}")
+    return Exit.OK
+
+
+def _set(args: argparse.Namespace, context: Context) -> int:
+    from muster.base.config.load import configured_file
+    from muster.client.errors import SocketForbidden, Unreachable
+    from muster.node.commands import config_changes
+    from muster_protocol.control.methods import ReloadResult
+
+    settings = config_changes.parse_settings(args.settings)
+    host = _host(context)
+    path = (
+        context.client.admin.config().path if context.names_socket else configured_file(None, host)
+    )
+    if not path:
+        raise UsageError("this daemon has no configuration file: `muster config example` has one")
+    config_changes.store(path, settings, host)
+    by_worker = config_changes.reload_worker(path, list(settings))
+    try:
+        secrets = [] if context.names_socket else _find_daemon(context)
+        result = context.client.admin.reload_config(secrets)
+    except SocketForbidden:
+        raise
+    except Unreachable:
+        line = f"{path} is changed, and musterd reads it when it starts"
+        context.show(ReloadResult(applied=by_worker, waiting=[], secrets=[]), lambda _: [line])
+        return Exit.OK
+    waiting = [key for key in result.waiting if key not in by_worker]
+    applied = [*result.applied, *by_worker]
+    context.show(msgspec.structs.replace(result, applied=applied, waiting=waiting), _reloaded_view)
     return Exit.OK
 
 

@@ -55,6 +55,11 @@ def arguments(parser: Parser) -> None:
         metavar="FILE",
         help="set up a node with this configuration file, beside which the secret is written",
     )
+    parser.add_argument(
+        "--no-wait",
+        action="store_true",
+        help="do not wait until this host is a member of a healthy cluster",
+    )
     add_worker_options(parser)
 
 
@@ -73,7 +78,7 @@ def run(args: argparse.Namespace, context: Context) -> int:
                 "systemctl enable --now muster-worker",
             )
         result = _add_addresses(args.addresses, context)
-        if result.hinted and _stays_alone(context):
+        if result.hinted and not args.no_wait and _stays_alone(context):
             reason = "this host is a cluster of its own, and stays one: it found no member there"
             how = "purge muster here, install it again, and repeat this command"
             raise Conflict(reason, f"to join another cluster: {how}")
@@ -140,9 +145,11 @@ def _set_up(args: argparse.Namespace, context: Context, allowed: Allowed | None)
     secrets = _secrets(args.secret_file, context)
     node.check(secrets, members)
     node.write(secrets, creates_cluster=False)
-    status = node.start()
+    status = node.start(waits=not args.no_wait)
     lines = [f"start it: {node.start_command}"]
-    if status is not None:
+    if status is not None and args.no_wait:
+        lines = [f"{status.name} is joining: muster status shows when it is a member"]
+    elif status is not None:
         is_healthy = status.verdict == "HEALTHY"
         state = "healthy" if is_healthy else f"{status.word} ({status.reason})"
         members_now = f"the cluster is {state}, with {status.members_alive} members"

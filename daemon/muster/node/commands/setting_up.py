@@ -24,11 +24,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from shlex import quote
-from typing import TYPE_CHECKING, Any, BinaryIO, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
-from muster.base.atomic_files import replacing
+from muster.base.config.editing import replacing_config
 from muster.base.config.load import DEFAULT, FILE_BYTES_MAX, ConfigHost, Loaded, load_config
 from muster.base.config.paths import SYSTEM_CONFIG
 from muster.base.config.schema import NODE_PORT, WorkerSection
@@ -244,7 +244,7 @@ class NewNode:
             comment = "muster cluster secret: the same on every host"
             write_secret_file(str(self.secret), format_secrets(secrets, comment=comment))
             undo.callback(self.secret.unlink)
-            with _replacing_config(file) as new:
+            with replacing_config(file) as new:
                 new.write(text.encode())
                 new.flush()  # a full disk must fail before there is a cluster
                 if creates_cluster:
@@ -253,7 +253,7 @@ class NewNode:
 
     def write_worker(self) -> None:
         """Store what the worker is allowed, on a host that is set up already. Errors: OSError."""
-        with _replacing_config(self.config.resolve()) as new:
+        with replacing_config(self.config.resolve()) as new:
             new.write(self._text.encode())
 
     def stop(self) -> None:
@@ -261,10 +261,10 @@ class NewNode:
         if self._is_service:
             _systemctl("stop")
 
-    def start(self, *, is_restored: bool = False) -> StatusResult | None:
+    def start(self, *, is_restored: bool = False, waits: bool = True) -> StatusResult | None:
         """Start the service, and wait until the cluster is healthy. Without systemd, the user has
         to start the node, and this returns None. `is_restored`: a quorum is enough, because
-        programs on hold are a problem.
+        programs on hold are a problem. `waits`: False to return the first status.
 
         Errors: NotDone if the service does not start, or the cluster does not work in time.
         """
@@ -279,6 +279,8 @@ class NewNode:
                 raise NotDone(f"this host is set up, but {WORKER} does not start", how)
         try:
             with Client(self._load().config.control.socket, token="") as client:
+                if not waits:
+                    return client.status()
                 return self._until_healthy(client, is_restored=is_restored)
         finally:
             self._context.terminal.progress("")
@@ -299,15 +301,6 @@ class NewNode:
                 raise NotDone(f"this host is set up, but not healthy yet: {state}", "muster status")
             self._context.terminal.progress(f"the node starts: {status.reason}")
             time.sleep(POLL_INTERVAL_S)
-
-
-def _replacing_config(file: Path) -> contextlib.AbstractContextManager[BinaryIO]:
-    """Replace a configuration file, so that the daemon's user can still read it."""
-    if not file.exists():
-        return replacing(file, mode=0o644)
-    status = file.stat()
-    owner = None if os.geteuid() else (status.st_uid, status.st_gid)
-    return replacing(file, mode=status.st_mode, owner=owner)
 
 
 def with_settings(text: str, settings: Mapping[str, Any], section: str = "cluster") -> str:
