@@ -11,6 +11,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
+from muster.hosts.source import origin
+
 ROOT: Final = Path(__file__).resolve().parents[1]
 
 
@@ -60,18 +62,12 @@ def changed_files() -> list[str]:
 
 def commit() -> str:
     """The tree's commit, with "-dirty" if the tree differs from it."""
-    if not is_checkout():
-        return "unknown"
-    return git("rev-parse", "HEAD") + ("-dirty" if changed_files() else "")
+    return origin(ROOT)[0]
 
 
 def source_date() -> int:
-    """The time that built files get: that of the last commit, or without git that of this file."""
-    if given := os.environ.get("SOURCE_DATE_EPOCH"):
-        return int(given)
-    if is_checkout():
-        return int(git("log", "-1", "--format=%ct"))
-    return int(Path(__file__).stat().st_mtime)
+    """The time that built files get: that of the last commit."""
+    return int(os.environ.get("SOURCE_DATE_EPOCH") or origin(ROOT)[1])
 
 
 def reproducible_environ() -> dict[str, str]:

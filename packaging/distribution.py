@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import platform
-import re
 import sys
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from building import BuildError
+from muster.hosts.source import debian_version
 
 PYTHON: Final = f"python{sys.version_info.major}.{sys.version_info.minor}"
 SYSTEM_PYTHON: Final = Path("/usr/bin/python3")
@@ -21,10 +21,8 @@ class Distribution(NamedTuple):
     label: str
 
     def package_version(self, version: str, *, revision: str) -> str:
-        """As dpkg orders versions: 0.4.0~dev0 comes before 0.4.0, but 0.4.0.dev0 after it. The
-        label has a number, because code names are in no order."""
-        upstream = re.sub(r"\.?(a|b|rc)(?=\d)", r"~\1", version).replace(".dev", "~dev")
-        return f"{upstream}-{revision}+{self.label}"
+        """The label has a number, because code names are in no order."""
+        return f"{debian_version(version)}-{revision}+{self.label}"
 
 
 def this_distribution() -> Distribution:

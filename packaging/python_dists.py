@@ -17,6 +17,7 @@ from typing import Final
 
 from building import ROOT, BuildError, pip, run
 from muster.base.syncing import LIBRARY
+from muster.hosts.source import ARCHIVE, LEFTOVERS, pack
 
 SOURCES: Final = ("daemon", "protocol", "simulator", "pyproject.toml", "README.md", "LICENSE")
 """The files from which they are built."""
@@ -32,6 +33,7 @@ def build_dists(out: Path, environ: Mapping[str, str] | None = None) -> Path:
     with tempfile.TemporaryDirectory(prefix="muster-source-") as directory:
         source = Path(directory)
         copy_sources(source)
+        (source / "daemon" / ARCHIVE).write_bytes(pack(ROOT))
         shutil.copy2(source / "LICENSE", source / "simulator")
         for project in (source, source / "simulator"):
             run(sys.executable, "-c", BUILD_SDIST, out, cwd=project, env=environ)
@@ -43,7 +45,7 @@ def build_dists(out: Path, environ: Mapping[str, str] | None = None) -> Path:
 
 def copy_sources(target: Path) -> None:
     """Copy `SOURCES`, without what Python, pip and setuptools write beside them."""
-    ignored = shutil.ignore_patterns("__pycache__", "*.egg-info", "build", "*.so")
+    ignored = shutil.ignore_patterns(*LEFTOVERS)
     for name in SOURCES:
         if (ROOT / name).is_dir():
             shutil.copytree(ROOT / name, target / name, ignore=ignored)

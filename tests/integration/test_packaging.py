@@ -8,6 +8,7 @@ import shutil
 import subprocess
 import sys
 import sysconfig
+import tarfile
 import tomllib
 import venv
 import zipfile
@@ -22,6 +23,7 @@ from muster.base.config.schema import RENAMED, SECTIONS
 from muster.base.syncing import LIBRARY
 from muster.control.cli.catalog import COMMANDS
 from muster.control.cli.main import NO_SIMULATOR
+from muster.hosts import source
 from testkit.builds import a_script, said
 from testkit.daemons import NEEDS_COMPILER
 
@@ -62,6 +64,11 @@ def test_the_wheel_gives_both_programs_in_a_fresh_environment(
     where = said(python, "-c", "import muster, muster_protocol as p; print(muster.__file__, p)")
     assert where.count(str(site)) == 2
     said(python, "-c", IMPORT_ALL)
+    with tarfile.open(site / source.ARCHIVE) as archive:
+        assert {"packaging/deb.py", "systemd/musterd.service"} <= set(archive.getnames())
+        assert (
+            archive.extractfile(source.ORIGIN).read().split()[0].decode() == source.origin(ROOT)[0]
+        )
     extra = said(sys.executable, "-m", "pip", f"--python={python}", "install", "--dry-run",
                  "--no-index", f"{wheel}[pydantic-ai]")  # fmt: skip
     assert "already satisfied: pydantic-ai-slim>=" in extra

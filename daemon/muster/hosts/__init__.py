@@ -1,0 +1,1 @@
+"""Sets hosts up over SSH, and reboots, upgrades and replaces them: `muster hosts`."""
