@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     import socket
 
     from muster.control.cli.parser import Parser
+    from muster_protocol.control.access import WhoamiResult
 
 # --- muster login ---------------------------------------------------------------------------------
 
@@ -50,30 +51,37 @@ def _login_arguments(parser: Parser) -> None:
 
 def _login(args: argparse.Namespace, context: Context) -> int:
     from muster.client._remote.addresses import parse_addresses
-    from muster.client.settings import Login, token_of
+    from muster.client.settings import token_of
 
     if args.socket:
         raise UsageError("muster login takes its addresses as an argument, and no --socket")
-    path = _path(context)
     addresses = parse_addresses(args.addresses)
     token = token_of(context.environ)
     if not token and any(address.is_tls for address in addresses):
         token = _read_token(context)
-    ca_file = context.environ.get("MUSTER_CA_FILE", "")
-    text = ",".join(address.text for address in addresses)
-    login = Login(text, token, ca_file and os.path.abspath(ca_file))
-    context.socket = text
-    context.token = token
-    who = context.client.admin.whoami()
-    Path(path).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    with replacing(Path(path)) as file:
-        file.write(msgspec.json.encode(login))
+    who = log_in(context, ",".join(address.text for address in addresses), token=token)
     line = f"logged in at {who.node} as the {who.kind} {who.name}: {', '.join(who.grants)}"
     context.show(who, lambda _: [line])
+    return Exit.OK
+
+
+def log_in(context: Context, addresses: str, *, token: str) -> WhoamiResult:
+    """Check a login, and store it. Errors: as `Client.call`; UsageError, OSError."""
+    from muster.client.settings import Login
+
+    path = Path(_path(context))
+    ca_file = context.environ.get("MUSTER_CA_FILE", "")
+    context.use(addresses, token=token)
+    who = context.client.admin.whoami()
+    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    with replacing(path) as file:
+        file.write(
+            msgspec.json.encode(Login(addresses, token, ca_file and os.path.abspath(ca_file)))
+        )
     for name in ("MUSTER_SOCKET", "MUSTER_ADDRESS"):
         if context.environ.get(name):
             context.terminal.note(f"{name} is set, and overrides this login")
-    return Exit.OK
+    return who
 
 
 def _path(context: Context) -> str:

@@ -6,10 +6,11 @@ because every command loads it.
 
 GROUPS = {
     "Set up": {
+        "hosts": ("hosts.hosts", "set up, reboot, upgrade or replace hosts over SSH"),
         "init": ("node.init", "create a cluster, with this host as its first member"),
         "join": ("node.join", "add this host to a cluster, or reconnect it to its peers"),
         "dev": ("node.dev", "run a local test cluster, and kill or revive its hosts"),
-        "config": ("node.config", "validate, show or reload the configuration"),
+        "config": ("node.config", "validate, show, change or reload the configuration"),
         "keys": ("node.keys", "generate, list or rotate the cluster secret"),
         "completion": (
             "control.completion",
@@ -163,7 +164,7 @@ and its file: `store.kv` is `store/commands/kv.py`, and `simulator.replay` is
 COMMANDS = {word: row for group in GROUPS.values() for word, row in group.items()}
 
 EVERYDAY = (
-    *("init", "join", "dev"),
+    *("hosts", "init", "join", "dev"),
     *("run", "apply", "ps", "logs", "start", "stop", "rollback", "rm"),
     *("status", "doctor", "events"),
     *("members", "drain", "undrain"),
@@ -180,7 +181,7 @@ ON_HOST_ONLY = {
     "doctor": (),
     "debug": (),
     "page": (),
-    "config": ("reload",),
+    "config": ("set", "reload"),
     "keys": ("list", "add", "use", "remove"),
     "store": ("restore",),
 }

@@ -207,6 +207,13 @@ class Context:
         self._timeout_s = args.timeout
         self.warn_of_repeats(args)
 
+    def use(self, addresses: str, *, token: str = "") -> None:
+        """Send all further requests to these remote hosts."""
+        self.close()
+        self.socket = addresses
+        self.token = token
+        self._target = self._client = None
+
     def warn_of_repeats(self, args: argparse.Namespace, where: str = "") -> None:
         """Warn of each option that got two values. `where`: the beginning of each line."""
         for warning in take_warnings(args):

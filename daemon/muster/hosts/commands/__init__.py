@@ -1,0 +1,1 @@
+"""`muster hosts`. All of it runs on the operator's machine."""

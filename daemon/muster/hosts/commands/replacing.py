@@ -1,0 +1,243 @@
+"""`muster hosts replace`. Each step first checks whether it is done, and the old host stays in
+hosts.toml until the last one. So a repeated command continues."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from muster.base.config.schema import SECTIONS
+from muster.control.cli.context import Exit
+from muster.hosts.commands import hosts_file, network, rounds, serving
+from muster.hosts.commands.facts import ROUND_FILE, TUNNEL, Member
+from muster.hosts.commands.hosts_file import destination_of, flattened
+from muster.hosts.commands.setting_up import Setup
+from muster.hosts.commands.shell import bind
+from muster.scheduler.commands.waiting import NotDone, call_with_retry
+from muster_protocol.errors import UsageError
+from muster_protocol.programs.postgres.declaration import belongs_to_database, is_database
+
+if TYPE_CHECKING:
+    import argparse
+
+    from muster.hosts.commands.fleet import Fleet
+    from muster_protocol.programs.records import Program
+
+DRAIN: Final = f"{rounds.DRAIN}\ndrain"
+
+LEAVE: Final = f"""
+systemctl disable --now muster-worker
+muster safe-to-stop --wait "$wait_s"
+muster leave --yes
+while systemctl is-active --quiet musterd; do sleep 0.5; done
+systemctl disable --now musterd muster-keeper muster-api
+[ ! -e /etc/wireguard/{TUNNEL}.conf ] || systemctl disable --now wg-quick@{TUNNEL}
+"""
+
+
+def replace(args: argparse.Namespace, fleet: Fleet) -> int:
+    """Returns the exit code."""
+    replacement = Replacement(args, fleet)
+    changes = replacement.prepare()
+    fleet.show(changes, [*replacement.setup.plan.notices(), *replacement.notices()])
+    if not fleet.is_confirmed():
+        return Exit.FAILED
+    replacement.carry_out()
+    new = replacement.new
+    fleet.conclude(f"{new} has replaced {args.old}, and all data has its replicas again")
+    return Exit.OK
+
+
+class Replacement:
+    """Errors of its methods: NotDone, UsageError; as `Client.call`."""
+
+    def __init__(self, args: argparse.Namespace, fleet: Fleet) -> None:
+        file = hosts_file.read(Path(args.file))
+        self.setup = Setup(args, fleet, file)
+        self.new = ""
+        """The name of the new host. A reinstalled one keeps its own."""
+        self._old: str = args.old
+        self._entry = file.hosts.get(args.old)
+        self._member: Member | None = None
+        """The old host, unless it has left or is forgotten."""
+        self._destination = destination_of(args.new).text.removeprefix("ssh://")
+        self._fleet = fleet
+        self._context = fleet.context
+        self._wait_s: float = args.wait
+        self._targets: dict[str, int] = {}
+
+    @property
+    def _is_alive(self) -> bool:
+        return self._member is not None and self._member.is_alive
+
+    def prepare(self) -> list[tuple[str, str]]:
+        """Returns the steps, to be shown."""
+        self._connect()
+        self._add_new()
+        changes = self.setup.complete(replaced=self._old)
+        self._fleet.use_cluster(self.setup.file, self.setup.plan.sponsors)
+        context = self._context
+        present = call_with_retry(context, lambda _: serving.levels(context), is_stored=False)
+        for key, level in present.items():
+            is_whole = level.protects or level.have >= level.wanted
+            self._targets[key] = serving.ALL if is_whole else level.have
+        databases = self._databases()
+        if databases and self.setup.plan.withholds_postgres(self.new):
+            reason = f"{self.new} has its own PostgreSQL, so it cannot take over {databases[0]}"
+            raise NotDone(reason, "repeat this on a terminal and without --yes, which asks you")
+        for name, program in self._programs().items():
+            if self._is_alive and program.is_wanted and program.on == (self._old,):
+                how = (
+                    f"stop it, or add {self.new} first with muster hosts setup, and change its --on"
+                )
+                raise NotDone(f"{name} may run only on {self._old}", how)
+        changes += ((self.new, f"take over the server of the database {x}") for x in databases)
+        if self._member is not None:
+            changes.append((self._old, "drain, and leave" if self._is_alive else "forget it"))
+        return changes
+
+    def _connect(self) -> None:
+        """Only hosts that the cluster has lost may be away."""
+        fleet, file = self._fleet, self.setup.file
+        others = [entry.ssh for name, entry in file.hosts.items() if name != self._old]
+        away = fleet.connect(file, dict.fromkeys([*others, self._destination]))
+        if self._destination in away:
+            raise away[self._destination]
+        new = fleet.facts[self._destination]
+        members = self.setup.plan.members
+        for name, entry in file.hosts.items():
+            if entry.ssh in away and any(x.name == name and x.is_alive for x in members):
+                raise away[entry.ssh]
+        named = (x for x in members if x.name == self._old and not (new.me and x.id == new.me.id))
+        self._member = next(named, None)
+        if self._entry is None and (self._member is not None or not new.cluster):
+            raise UsageError(f"{file.path} has no host {self._old}")
+        if self._is_alive:
+            assert self._entry is not None
+            if self._entry.ssh == self._destination:
+                raise NotDone(f"{self._old} is still alive", "repeat this once it counts as failed")
+            for error in fleet.connect(file, [self._entry.ssh]).values():
+                raise error
+
+    def _add_new(self) -> None:
+        """It gets the settings that the old one had of its own."""
+        setup, old = self.setup, self._old
+        facts = self._fleet.facts[self._destination]
+        known = (name for name, x in setup.file.hosts.items() if x.ssh == self._destination)
+        takes_name = self._entry is not None and facts.hostname == old and not self._is_alive
+        self.new = next(known, old if takes_name else "")
+        if (
+            not self._is_alive
+            and self._entry is not None
+            and (self.new != old or not facts.is_set_up)
+        ):
+            setup.edit({("hosts", old, key): None for key in ("address", "endpoint")})
+        if self.new == old:
+            setup.edit({("hosts", old, "ssh"): self._destination})
+        elif not self.new:
+            self.new = setup.add(self._destination)
+            table = setup.file.tables["hosts"].get(old, {})
+            own = flattened({name: each for name, each in table.items() if name in SECTIONS})
+            setup.edit({("hosts", self.new, *key.split(".", 1)): x for key, x in own.items()})
+
+    def _programs(self) -> dict[str, Program]:
+        context = self._context
+        listed = call_with_retry(context, context.client.programs.list, is_stored=False)
+        return {row.name: row.program for row in listed.programs if row.program is not None}
+
+    def _databases(self) -> list[str]:
+        """Those that have to move a server. Under the old name, it clones by itself."""
+        programs = self._programs() if self.new != self._old else {}
+        return [name for name, x in programs.items() if is_database(x) and self._old in x.on]
+
+    def notices(self) -> Iterator[tuple[str, str]]:
+        for name, program in self._programs().items() if self.new != self._old else ():
+            if self._old in (*program.on, *program.prefer) and not belongs_to_database(program):
+                yield self._old, f"{name} names it in --on or --prefer: deploy that with {self.new}"
+        for row in serving.databases(self._context):
+            if row.name in self._databases() and not row.sets_passwords:
+                yield self._old, f"URLs of {row.name} may list it: repeat each muster postgres add"
+        if self._member is not None:
+            yield self._old, "it keeps the cluster's secret and its data: erase its disks"
+
+    def carry_out(self) -> None:
+        setup, fleet = self.setup, self._fleet
+        if not self._is_alive:
+            self._cut_off()
+        if self.new == self._old:
+            self._remove_dead()
+        setup.carry_out()
+        setup.until_working([self.new])
+        fleet.use_cluster(setup.file, (x for x in setup.file.hosts if x in self._staying()))
+        self._remove_vote()
+        for name in self._databases():
+            what = f"take over the server of the database {name}"
+            self._muster(self.new, what, "postgres", "replace", name, self._old, self.new)
+        if self._is_alive:
+            self._retire()
+            self._cut_off()
+        elif self.new != self._old:
+            self._remove_dead()
+        if self.new != self._old:
+            setup.edit({("hosts", self._old): None})
+            setup.store()
+        shells = [fleet.shells[entry.ssh] for entry in setup.file.hosts.values()]
+        answering = [shell for shell in shells if shell.is_open]
+        fleet.each(answering, lambda shell: shell.change(bind('rm -f "$1"', ROUND_FILE)))
+        setup.log_in()
+        serving.until_reached(self._context, self._targets, wait_s=self._wait_s)
+
+    def _staying(self) -> list[str]:
+        names = self._fleet.named(self.setup.file)
+        return [name for name in names if name != self._old or name == self.new]
+
+    def _muster(self, host: str, what: str, *words: str) -> None:
+        """Run a command on a member that stays."""
+        self._fleet.report(host, what)
+        member = next(name for name in self.setup.plan.sponsors if name != self._old)
+        self._fleet.shells[self.setup.file.hosts[member].ssh].change(bind('muster "$@"', *words))
+
+    def _remove_vote(self) -> None:
+        context = self._context
+        raft = call_with_retry(context, lambda _: context.client.admin.raft(), is_stored=False)
+        if self._member is not None and any(each.id == self._member.id for each in raft.voters):
+            words = "raft", "remove", "--timeout", str(self._wait_s), self._member.id
+            self._muster(self._old, "give up its vote", *words)
+
+    def _remove_dead(self) -> None:
+        if self._member is not None:
+            self._remove_vote()
+            self._muster(self._old, "forget it", "forget", self._member.id)
+            self._member = None
+            self._fleet.refresh(self.setup.file)
+
+    def _retire(self) -> None:
+        """It leaves only when the other hosts have all replicas."""
+        assert self._entry is not None
+        shell = self._fleet.shells[self._entry.ssh]
+        values = {"name": self._old, "wait_s": round(self._wait_s)}
+        self._targets.pop(serving.worker_of(self._old), None)
+        self._fleet.report(self._old, "drain")
+        shell.change(bind(DRAIN, **values))
+        serving.until_reached(self._context, self._targets, wait_s=self._wait_s)
+        self._fleet.report(self._old, "leave the cluster")
+        shell.change(bind(LEAVE, **values))
+        del self._fleet.facts[self._entry.ssh]
+
+    def _cut_off(self) -> None:
+        """Remove the old address from the other hosts' ufw and WireGuard."""
+        is_back = self.new == self._old and self._fleet.facts[self._destination].is_set_up
+        if self._entry is None or not self._entry.address or is_back:
+            return
+        address = self._entry.address
+        rule = network.member_rule(address)
+        for name, facts in self._fleet.named(self.setup.file).items():
+            shell = self._fleet.shells[self.setup.file.hosts[name].ssh]
+            if network.has_own_rule(rule, facts.ufw_rules or ()):
+                self._fleet.report(name, f"remove {address} from ufw")
+                shell.change(bind(network.DISALLOW, rule=rule))
+            if address in facts.peers:
+                self._fleet.report(name, f"remove {address} from WireGuard")
+                shell.change(bind(network.SET_PEER, old=facts.peers[address][0], key=""))
+        self._fleet.refresh(self.setup.file)

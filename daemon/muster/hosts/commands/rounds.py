@@ -1,0 +1,309 @@
+"""Takes one host after another: `muster hosts reboot` and `upgrade`.
+
+A host runs its whole turn by itself, so no turn stops halfway because this command has ended. All
+hosts keep a record of the round, from which a repeated command learns what served at its beginning,
+and which hosts have booted since.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from muster.control.cli.context import Exit
+from muster.hosts.commands import hosts_file, packages, serving
+from muster.hosts.commands.facts import ROUND_FILE
+from muster.hosts.commands.plan import Plan
+from muster.hosts.commands.shell import Away, bind
+from muster.scheduler.commands.waiting import NotDone, call_with_retry
+from muster_protocol.programs.workloads import is_address
+from muster_protocol.scheduler.placement import is_refusal
+
+if TYPE_CHECKING:
+    import argparse
+
+    from muster.control.cli.context import Context
+    from muster.hosts.commands.fleet import Fleet
+    from muster.hosts.commands.hosts_file import HostsFile
+
+ROUND_LIFETIME_S: Final = 86_400.0
+"""A command that is repeated later than this begins anew."""
+
+VOTERS_MIN: Final = 3
+
+RECORD: Final = """
+mkdir -p "${file%/*}"
+cat >"$file.new"
+sync "$file.new"
+mv "$file.new" "$file"
+"""
+
+DRAIN: Final = """
+wait=--wait=$wait_s
+dpkg --compare-versions "$(dpkg-query -W -f '${Version}' muster)" ge 0.7~ || wait=
+drain() { muster drain $wait "$@" -- "$name"; }
+"""
+
+TURN: Final = f"""{packages.APT}{DRAIN}
+finish() {{
+    [ -z "$drains" ] || muster undrain --timeout 120 -- "$name" >/dev/null
+    [ -z "$pinned" ] || muster start $pinned >/dev/null 2>&1
+}}
+may_stop() {{ muster safe-to-stop --wait "$wait_s"; }}
+trap finish EXIT
+[ -z "$pinned" ] || muster stop $pinned
+[ -z "$drains" ] || drain --until-boot
+"""
+
+REBOOT: Final = f"""{TURN}
+[ -z "$upgrades" ] || apt_get upgrade --with-new-pkgs
+may_stop
+systemctl reboot
+trap - EXIT
+sleep "$wait_s"  # logind may delay the shutdown, and the turn must not look finished
+"""
+
+RESTART: Final = f"""{TURN}
+may_stop
+before=$(systemctl show musterd -p InvocationID)
+[ -z "$package" ] || apt_install --reinstall --allow-downgrades "$package"
+if [ "$(systemctl show musterd -p InvocationID)" = "$before" ]; then
+    may_stop
+    systemctl restart musterd
+fi
+systemctl try-restart muster-keeper
+systemctl try-restart muster-worker
+"""
+"""apt takes another build of the same version for a downgrade. `Supply` refuses a real one."""
+
+FETCH_UPGRADES: Final = f"""{packages.APT}
+apt_update
+apt_get upgrade --with-new-pkgs --download-only
+"""
+LIST_UPGRADES: Final = "apt-get -s upgrade --with-new-pkgs | grep ^Inst || true"
+
+
+class Record(msgspec.Struct, frozen=True, kw_only=True):
+    """`baseline`: what served. `pinned`: the programs that each host stops for its turn. `boots`:
+    the boot ids of the hosts that have to reboot."""
+
+    began: float
+    baseline: dict[str, int]
+    pinned: dict[str, list[str]]
+    boots: dict[str, str]
+
+
+class Round:
+    """Errors of its methods: NotDone; as `Client.call`."""
+
+    def __init__(self, args: argparse.Namespace, fleet: Fleet, file: HostsFile) -> None:
+        self.file = file
+        self.record: Record | None = None
+        """That of an interrupted round, until `begin`."""
+        self._fleet = fleet
+        self._context = fleet.context
+        self._wait_s: float = args.wait
+
+    def connect(self) -> None:
+        """Reach all hosts, and let the turn of an interrupted round end."""
+        fleet, file = self._fleet, self.file
+        away = fleet.connect(file, (entry.ssh for entry in file.hosts.values()))
+        records = (_decoded(each.round) for each in fleet.facts.values())
+        self.record = max(filter(None, records), key=lambda each: each.began, default=None)
+        for name, entry in file.hosts.items():
+            if entry.ssh in away and self.record is None:
+                away[entry.ssh].hint += f". If it is dead: muster hosts replace {name} NEW"
+                raise away[entry.ssh]
+            if entry.ssh in away:
+                fleet.report(name, "waiting for its return")
+                fleet.until_back(file, name)
+        facts = fleet.named(file)
+        plan = Plan(file, facts)
+        if strangers := [name for name, each in facts.items() if not each.is_set_up]:
+            raise NotDone(f"{strangers[0]} is not set up", "muster hosts setup")
+        plan.check()
+        fleet.use_cluster(file, file.hosts)
+        if self.record is not None:
+            self._settle(self.record)
+
+    def prepare(self, names: list[str], *, reboots: bool = False) -> Record:
+        """The record for turns of these hosts."""
+        context = self._context
+        status = call_with_retry(context, lambda _: context.client.status(), is_stored=False)
+        if names and status.voters_total < VOTERS_MIN:
+            reason = f"a cluster with fewer than {VOTERS_MIN} voters cannot do without a host"
+            raise NotDone(reason, "add hosts with: muster hosts setup")
+        present = call_with_retry(context, lambda _: serving.levels(context), is_stored=False)
+        facts = self._fleet.named(self.file)
+        pinned = _pinned(context)
+        return Record(
+            began=time.time(),
+            baseline={key: int(level.have) for key, level in present.items()},
+            pinned={name: pinned[name] for name in names if name in pinned},
+            boots={name: facts[name].boot for name in names if reboots},
+        )
+
+    def run(self, record: Record, names: list[str], turn: Callable[[str], None]) -> None:
+        """Each switchover costs a database some seconds, so its primary comes last."""
+        if names:
+            self._on_all(bind(RECORD, file=ROUND_FILE), msgspec.json.encode(record))
+        self.record = record
+        left = list(names)
+        while left:
+            rows = call_with_retry(
+                self._context, lambda _: serving.databases(self._context), is_stored=False
+            )
+            name = min(left, key=[row.primary for row in rows].count)
+            left.remove(name)
+            turn(name)
+            self._settle(record)
+            self._fleet.report(name, "everything serves again")
+        self._on_all(bind('rm -f "$1"', ROUND_FILE))
+
+    def take_turn(self, name: str, script: str, **values: str) -> None:
+        """A host that the operator has drained stays so."""
+        assert self.record is not None
+        bound = bind(
+            script,
+            name=name,
+            drains="yes" if self.record.baseline.get(serving.worker_of(name)) else "",
+            pinned=" ".join(self.record.pinned.get(name, ())),
+            wait_s=round(self._wait_s),
+            **values,
+        )
+        self._fleet.shells[self.file.hosts[name].ssh].change(bound)
+
+    def _settle(self, record: Record) -> None:
+        context = self._context
+        listed = call_with_retry(context, context.client.programs.list, is_stored=False)
+        stopped = {row.name for row in listed.programs if row.program and not row.program.is_wanted}
+        for name in (x for names in record.pinned.values() for x in names if x in stopped):
+            call_with_retry(context, context.client.programs.start, name, is_stored=False)
+        serving.until_reached(context, record.baseline, wait_s=self._wait_s)
+
+    def _on_all(self, script: str, data: bytes = b"") -> None:
+        shells = [self._fleet.shells[entry.ssh] for entry in self.file.hosts.values()]
+        self._fleet.each(shells, lambda shell: shell.change(script, data))
+
+
+def _decoded(text: str) -> Record | None:
+    record = msgspec.json.decode(text, type=Record) if text else None
+    return record if record and time.time() - record.began < ROUND_LIFETIME_S else None
+
+
+def _pinned(context: Context) -> dict[str, list[str]]:
+    """The services that no other host can take, by their host."""
+    pinned: dict[str, list[str]] = {}
+    for row in serving.services(context.client.programs.list()):
+        program = row.program
+        assert program is not None
+        hosts = {each.node for each in row.copies if each.node}
+        if len(hosts) != 1 or program.everywhere or is_address(program.task):
+            continue
+        (host,) = hosts
+        if program.data is not None:
+            is_pinned = not program.data.copies or set(program.on) == hosts
+        else:
+            choices = context.client.programs.explain(row.name).choices
+            is_pinned = all(x.why_not and is_refusal(x.reason) for x in choices if x.name != host)
+        if is_pinned:
+            pinned.setdefault(host, []).append(row.name)
+    return pinned
+
+
+def notices_of(record: Record) -> list[tuple[str, str]]:
+    return [
+        (host, f"no other host can take {name}, so it is down during this host's turn")
+        for host, names in record.pinned.items()
+        for name in names
+    ]
+
+
+def _chosen(file: HostsFile, names: list[str]) -> list[str]:
+    if unknown := [name for name in names if name not in file.hosts]:
+        raise NotDone(f"{file.path} has no host {unknown[0]}", f"it has {', '.join(file.hosts)}")
+    return [name for name in file.hosts if name in names or not names]
+
+
+def reboot(args: argparse.Namespace, fleet: Fleet) -> int:
+    """Returns the exit code."""
+    file = hosts_file.read(Path(args.file))
+    names = _chosen(file, args.names)
+    rolling = Round(args, fleet, file)
+    rolling.connect()
+    shells = {name: fleet.shells[file.hosts[name].ssh] for name in names}
+    facts = fleet.named(file)
+    earlier = rolling.record.boots if rolling.record else {}
+    done = {
+        name: boot for name, boot in earlier.items() if name in names and boot != facts[name].boot
+    }
+    names = [name for name in names if name not in done]
+    if args.apt_upgrade:
+        fleet.each(names, lambda name: shells[name].change(FETCH_UPGRADES))
+    if args.if_needed:
+        upgradable = [x for x in names if args.apt_upgrade and shells[x].run(LIST_UPGRADES)]
+        names = [name for name in names if facts[name].needs_reboot or name in upgradable]
+    record = rolling.prepare(names, reboots=True)
+    record.boots.update(done)
+    what = f"drain, {'upgrade its packages, ' if args.apt_upgrade else ''}and reboot"
+    skipped = [(name, "an interrupted command has rebooted it") for name in done]
+    fleet.show(((name, what) for name in names), [*skipped, *notices_of(record)])
+    if names and not fleet.is_confirmed():
+        return Exit.FAILED
+
+    def turn(name: str) -> None:
+        fleet.report(name, what)
+        with contextlib.suppress(Away):  # the reboot ends the connection
+            rolling.take_turn(name, REBOOT, upgrades="yes" if args.apt_upgrade else "")
+        fleet.report(name, "waiting for its return")
+        if fleet.until_back(file, name).boot == record.boots[name]:
+            raise NotDone(f"{name} has not rebooted", "/run/muster-hosts/log there says why")
+
+    rolling.run(record, names, turn)
+    fleet.conclude(f"rebooted: {', '.join([*done, *names]) or 'no host needs it'}")
+    return Exit.OK
+
+
+def upgrade(args: argparse.Namespace, fleet: Fleet) -> int:
+    """Returns the exit code."""
+    file = hosts_file.read(Path(args.file))
+    supply = packages.Supply(args.package)
+    rolling = Round(args, fleet, file)
+    rolling.connect()
+    facts = fleet.named(file)
+    shells = {name: fleet.shells[entry.ssh] for name, entry in file.hosts.items()}
+    sources = {name: supply.choose(shells[name], facts[name]) for name in facts}
+    fleet.show(
+        ((x, f"drain, and replace {facts[x].version} by {what}") for x, what in sources.items()),
+        notices_of(rolling.prepare(list(facts))),
+    )
+    if not fleet.is_confirmed():
+        return Exit.FAILED
+    new: dict[str, str] = {}
+
+    def bring(name: str) -> None:
+        fleet.report(name, f"get {sources[name]}")
+        package = supply.bring(shells[name], facts[name])
+        if package.digest != facts[name].digest:
+            new[name] = package.path
+
+    fleet.each(list(facts), bring)
+    names = [name for name in facts if name in new or facts[name].outdated]
+    restart(rolling, fleet, names, new)
+    fleet.conclude(f"upgraded: {', '.join(names) or 'all hosts have this package already'}")
+    return Exit.OK
+
+
+def restart(rolling: Round, fleet: Fleet, names: list[str], new: Mapping[str, str]) -> None:
+    """Restart muster on these hosts. `new`: the package that each installs first, if any."""
+
+    def turn(name: str) -> None:
+        fleet.report(name, f"drain, {'upgrade, ' if name in new else ''}and restart muster")
+        rolling.take_turn(name, RESTART, package=new.get(name, ""))
+
+    rolling.run(rolling.prepare(names), names, turn)

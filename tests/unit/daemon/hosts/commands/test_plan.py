@@ -1,0 +1,103 @@
+"""What `muster hosts setup` does, and refuses, for hosts with these facts."""
+
+from ipaddress import ip_interface
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from muster.hosts.commands import hosts_file, network
+from muster.hosts.commands.facts import Facts, Member
+from muster.hosts.commands.plan import Plan, Stage
+from muster.scheduler.commands.waiting import NotDone
+
+NAMES = "abc"
+MEMBERS = tuple(Member(x, x, f"10.0.0.{at + 1}", True) for at, x in enumerate(NAMES))
+
+
+def bare(name, *more, **fields):
+    addresses = (("eth0", f"10.0.0.{NAMES.index(name) + 1}/24"), *more)
+    interfaces = tuple((device, ip_interface(each)) for device, each in addresses)
+    return Facts(hostname=name, interfaces=interfaces, **fields)
+
+
+def member(name, cluster="c1", members=MEMBERS, **fields):
+    me = MEMBERS[NAMES.index(name)]
+    return bare(name, cluster=cluster, secret=cluster, me=me, members=members, **fields)
+
+
+def plan_for(*facts, top=""):
+    tables = "".join(f'[hosts.{each.hostname}]\nssh = "{each.hostname}"\n' for each in facts)
+    file = hosts_file.parse(Path("hosts.toml"), f"{top}\n{hosts_file.NEW_FILE}{tables}")
+    named = {each.hostname: each for each in facts}
+    plan = Plan(file.edited(network.address_edits(file, named)), named)
+    plan.check()
+    return plan
+
+
+def steps_at(plan, stage):
+    return {step.host: step.what for step in plan.steps() if step.stage is stage}
+
+
+@pytest.mark.parametrize(
+    ("facts", "top", "founders", "joiners"),
+    [
+        ((bare("a"), bare("b")), "", "a", "b"),
+        ((bare("a"), member("b", members=MEMBERS[1:2])), 'founder = "b"', "", "a"),
+        ((member("a"), member("b")), "", "", ""),
+        ((member("a"), bare("b", secret="c1")), 'cluster_id = "c1"', "", ""),
+    ],
+    ids=["new", "interrupted", "taken over", "still joining"],
+)
+def test_only_hosts_without_a_cluster_create_one(facts, top, founders, joiners):
+    plan = plan_for(*facts, top=top)
+    assert "".join(steps_at(plan, Stage.INIT)) == founders
+    assert "".join(steps_at(plan, Stage.JOIN)) == joiners
+
+
+@pytest.mark.parametrize(
+    ("facts", "top", "words"),
+    [
+        ((bare("a"), member("b")), "", "b is a member of another cluster"),
+        ((member("a"), member("b", "c2")), 'cluster_id = "c1"', "b is a member of another"),
+        ((bare("a"), bare("b", secret="x")), "", "secret of an unknown cluster"),
+        ((bare("a"), bare("b")), 'cluster_id = "c1"', "starts no second one"),
+        ((member("a"), bare("b")), 'cluster_id = "c1"', "has a member of this name"),
+        ((bare("a", listeners={"7411/tcp": "nc"}),), "", "nc has muster's port"),
+        ((bare("a", version="0.6.0-1+deb12"),), "", "cannot set up"),
+        ((bare("a", ("wg0", "10.74.0.9/24")),), 'network = "wireguard"', "network, on wg0"),
+        ((bare("a"), replace(bare("b"), interfaces=())), "", "share no private network"),
+        ((bare("a", ("eth1", "10.1.0.1/24")),), "", "share the networks"),
+    ],
+)
+def test_a_plan_is_refused(facts, top, words):
+    with pytest.raises(NotDone, match=words):
+        plan_for(*facts, top=top)
+
+
+def test_bridges_duplicates_and_floating_addresses_are_not_chosen():
+    noise = ("docker0", "172.17.0.1/16"), ("eth1", "192.168.9.1/24")
+    first = bare("a", *noise)
+    first = replace(first, interfaces=(("eth0", ip_interface("10.0.0.80/32")), *first.interfaces))
+    settings = steps_at(plan_for(first, bare("b", *noise)), Stage.SETTINGS)
+    assert 'node.advertise = "10.0.0.1"' in settings["a"]
+
+
+def test_only_missing_packages_are_installed():
+    packages = hosts_file.parse(Path("x"), hosts_file.NEW_FILE).packages
+    plan = plan_for(bare("a", packages=frozenset(packages) - {"caddy"}))
+    assert steps_at(plan, Stage.PACKAGES) == {"a": "install caddy"}
+
+
+def test_ufw_opens_neither_another_programs_port_nor_one_that_has_a_rule():
+    listeners = {"80/tcp": "nginx", "5432/tcp": "postgres"}
+    first = bare("a", listeners=listeners, ufw_rules=("ufw deny 443/tcp comment 'mine'",))
+    plan = plan_for(first, bare("b", drops_input=True))
+    assert steps_at(plan, Stage.NETWORK) == {"a": "let ufw allow: from 10.0.0.2"}
+    assert "has to allow: from 10.0.0.1; " in dict(plan.notices())["b"]
+
+
+def test_hosts_with_one_version_but_different_commits_are_drift():
+    first, second = (member(x, version="0.7.0-1", commit=x, members=MEMBERS[:2]) for x in "ab")
+    assert len(list(plan_for(first, second).strays())) == 2
+    assert not list(plan_for(first, replace(second, commit="a", version="0.7.0-1+deb13")).strays())
