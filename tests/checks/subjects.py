@@ -33,6 +33,7 @@ SUBJECTS: Final = {
     "examples": "*_example banlist pg_group tutor webshop",
     "health": """alerts capacity_month diagnosis doctor* health operating reporting seeing
         status_page events metrics""",
+    "hosts": "packaging",
     "ingress": "ingress ingress_*",
     "joblib": "pool_data",
     "keeper": "keeper*",
@@ -135,6 +136,8 @@ ON_HOSTS: Final = {
     "systemd-downgrade": OnHosts(2),
     "systemd-failover": OnHosts(2.5),
     "systemd-firewalls": OnHosts(2.5),
+    "systemd-hosts_rounds": OnHosts(14, is_heavy=True),
+    "systemd-hosts_setup": OnHosts(12, "hosts", is_heavy=True),
     "systemd-images": OnHosts(1.5),
     "systemd-journey": OnHosts(3, "packaging systemd"),
     "systemd-kit": OnHosts(2.5),

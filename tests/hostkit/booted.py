@@ -30,6 +30,7 @@ NSPAWN: Final = (
     *("--private-network", "--timezone=off", "--link-journal=no"),
     *("--system-call-filter=bpf keyctl add_key", "--capability=all"),  # for Podman's containers
 )
+REBOOTED: Final = 133
 ENTER: Final = 'for top in $0; do echo $$ >"$top/cgroup.procs"; done; exec "$@"'
 
 
@@ -150,6 +151,12 @@ class BootedHost(SystemdHost):
         os.kill(self._init, signal.SIGRTMIN + 4)  # systemd(1): poweroff.target
         self._nspawn.wait(TIMEOUT_S)
         self._end()
+
+    def finish_reboot(self) -> None:
+        """Boot again if the host has run `reboot`, after which nspawn only exits."""
+        if self.is_up and self._nspawn.poll() == REBOOTED:
+            self._end()
+            self.boot()
 
     def _end(self) -> None:
         super()._end()

@@ -33,10 +33,24 @@ def working_tree(root: Path = ROOT) -> list[str]:
 
 def current(revision: int = 1, root: Path = ROOT) -> Path:
     """The package of this checkout. Revision 2 has the same files, for a test of an upgrade."""
-    files = [root / name for name in working_tree(root) if not name.startswith(NOT_PACKAGED)]
-    content = [(str(x.relative_to(root)), x.read_bytes()) for x in files if x.is_file()]
-    packages = cached("package", content, lambda out: build(root, out, "1", "2"))
+    packages = cached("package", _content(root), lambda out: build(root, out, "1", "2"))
     return sorted(packages.glob("*.deb"))[revision - 1]
+
+
+def wheel() -> Path:
+    """The wheel of this checkout, as a release has it."""
+
+    def make(out: Path) -> None:
+        code = f"import python_dists as d; d.build_dists(d.Path({str(out)!r}))"
+        subprocess.run([sys.executable, "-c", code], check=True, cwd=ROOT / "packaging")
+
+    (found,) = cached("wheel", _content(ROOT), make).glob("musterd-*.whl")
+    return found
+
+
+def _content(root: Path) -> list[tuple[str, bytes]]:
+    files = [root / name for name in working_tree(root) if not name.startswith(NOT_PACKAGED)]
+    return [(str(x.relative_to(root)), x.read_bytes()) for x in files if x.is_file()]
 
 
 def released(version: str) -> Path:

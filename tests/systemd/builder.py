@@ -33,8 +33,7 @@ gpg --batch --passphrase= --quick-generate-key {KEY} ed25519 sign
 def make(lab: Lab, debian: str, target: str) -> BootedHost:
     """Boot such a host, and make a target in `SOURCE`."""
     (host,) = lab.booted(["builder"], system=DEBIAN[debian].having(*TOOLS), package=False)
-    shutil.copytree(_wheels(PYTHON[debian]), host.path("/srv/wheels"))
-    host.write("/etc/pip.conf", "[global]\nno-index = true\nfind-links = /srv/wheels\n")
+    give_index(host, debian)
     with tarfile.open(host.path("/root/tree.tar"), "w") as archive:
         for name in packages.working_tree():
             archive.add(ROOT / name, name)
@@ -42,6 +41,11 @@ def make(lab: Lab, debian: str, target: str) -> BootedHost:
     quick = " ".join(f"{name}={value}" for name, value in packages.QUICK.items())
     host.run(f"{quick} make -C {SOURCE} {target}")
     return host
+
+
+def give_index(host: BootedHost, debian: str = "debian12") -> None:
+    shutil.copytree(_wheels(PYTHON[debian]), host.path("/srv/wheels"))
+    host.write("/etc/pip.conf", "[global]\nno-index = true\nfind-links = /srv/wheels\n")
 
 
 def _wheels(python: str) -> Path:
