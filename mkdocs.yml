@@ -99,6 +99,8 @@ nav:
       - Dask: examples/dask-cluster/README.md
   - Operate:
       - Install: docs/operating/install.md
+      - Hosts: docs/operating/hosts.md
+      - Manual setup: docs/operating/manual-setup.md
       - Ansible: docs/operating/ansible.md
       - Firewalls: docs/operating/firewalls.md
       - Three rented servers: docs/operating/rented-servers.md
@@ -107,7 +109,7 @@ nav:
       - Remote access: docs/operating/remote-access.md
       - API service: docs/operating/api-service.md
       - Worker: docs/operating/worker.md
-      - Hosts: docs/operating/hosts.md
+      - Manual maintenance: docs/operating/manual-maintenance.md
       - Blob storage: docs/operating/blob-storage.md
       - Discovery: docs/operating/discovery.md
       - Upgrade: docs/operating/upgrade.md
@@ -126,6 +128,7 @@ nav:
   - Reference:
       - Commands: docs/reference/commands.md
       - Settings: docs/reference/settings.md
+      - Hosts file: docs/reference/hosts-file.md
       - Python API: docs/reference/python-api.md
       - HTTP API: docs/reference/http-api.md
       - Built-in signals: docs/reference/signals.md

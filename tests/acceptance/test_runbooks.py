@@ -12,8 +12,9 @@ from testkit.releases import ROOT
 from testkit.transcripts import READ_ONLY_COMMANDS, steps_of
 
 DOCS = ROOT / "docs/operating"
+FOUNDING = "manual-setup"
 TOGETHER = [
-    ["hosts", "monitoring"],
+    ["manual-maintenance", "monitoring"],
     ["backup", "../reference/backup-details", "recovery", "cluster-secret", "upgrade", "discovery"],
 ]
 """Pages that run one after the other on the same hosts. Each finds a cluster of web1, web2 and web3
@@ -38,9 +39,8 @@ def test_runbooks_do_what_they_say(lab, pages):
     for host in hosts:
         host.write("/etc/hosts", f"127.0.0.1 localhost\n{names}")
     reader = Reader(lab, hosts, ignored="(?!)", repeated=READ_ONLY_COMMANDS.pattern)
-    founding = text_of("../start/first-cluster").partition("\n## 4. ")[0]
 
-    for text in (founding, *map(text_of, pages)):
+    for text in map(text_of, (FOUNDING, *pages)):
         for step in steps_of(text):
             host = hosts.named(step.host)
             if step.loses == "power":
@@ -56,7 +56,7 @@ def test_every_command_of_a_runbook_is_run():
     """A block of another kind would not be: those may hold output or files, and no command."""
     run = [page for pages in TOGETHER for page in pages]
     runbooks = {path.stem for path in DOCS.glob("*.md") if "```console" in text_of(path.stem)}
-    assert runbooks == {page for page in run if "/" not in page}
+    assert runbooks == {FOUNDING, *(page for page in run if "/" not in page)}
     for page in run:
         for kind, block in re.findall(r"```(\w*)\n(.*?)```", text_of(page), flags=re.DOTALL):
             commands = re.findall(r"^(?:\$ |# )?(?:muster|systemctl) .*$", block, re.MULTILINE)

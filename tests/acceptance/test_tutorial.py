@@ -1,6 +1,7 @@
-"""A newcomer's path: three booted hosts follow "First cluster", "Two sites" and the checklist.
+"""A newcomer's path: a laptop follows "First cluster", "Two sites" and the checklist.
 
-The hosts reach no registry, so the two base images are made of Debian's Caddy and Python.
+The laptop reaches no registry, so the two base images are made of Debian's Caddy and Python. The
+servers have their packages already: `systemd/test_hosts_setup.py` begins with bare ones.
 """
 
 import shutil
@@ -9,11 +10,12 @@ from acceptance.page_reader import Reader, sections
 from acceptance.project.source import make_python_image
 from hostkit import images
 from muster.health.doctor.production import PRODUCTION_CHECKS
+from systemd.servers import Laptop
 from testkit.releases import ROOT
 from testkit.transcripts import READ_ONLY_COMMANDS
 
 PAGES = ("first-cluster", "two-sites", "production-checklist")
-READS = rf"{READ_ONLY_COMMANDS.pattern}|muster where \w+|curl (?!.* -d ).*"
+READS = rf"{READ_ONLY_COMMANDS.pattern}|.* muster doctor|muster where \w+|curl (?!.* -d ).*"
 
 
 def open_items(host):
@@ -22,14 +24,12 @@ def open_items(host):
 
 
 def test_a_newcomer_sees_what_the_first_pages_show(lab):
-    cluster = lab.booted(["web1", "web2", "web3"])
+    laptop = Laptop(lab)
+    cluster = laptop.rent(["web1", "web2", "web3"], package=True)
     first = cluster[0]
-    names = "".join(f"{host.address} {host.name}\n" for host in cluster)
-    for host in cluster:
-        host.write("/etc/hosts", f"127.0.0.1 localhost\n{names}")
-        host.write("/root/.curlrc", "no-progress-meter\nmax-time = 10\n")
-    make_python_image(first, "docker.io/library/python:3.13-alpine")
-    images.load([first], images.CADDY)
+    laptop.host.write("/root/.curlrc", "no-progress-meter\nmax-time = 10\n")
+    make_python_image(laptop.host, "docker.io/library/python:3.13-alpine")
+    images.load([laptop.host], images.CADDY)
     reader = Reader(lab, cluster, ignored=r"^muster: .*\n", repeated=READS)
     shutil.copytree(ROOT / "examples/two-sites", reader.directory, dirs_exist_ok=True)
 
@@ -38,7 +38,7 @@ def test_a_newcomer_sees_what_the_first_pages_show(lab):
             if step.loses:
                 cluster.named(step.host).cut_power()
             else:
-                reader.type(cluster.named(step.host), step)
+                reader.type(laptop.host, step)
         for host in cluster:
             if not host.is_up:
                 host.boot()

@@ -9,8 +9,9 @@ A fenced block of kind `console` shows commands on several hosts, with their out
     > END
     (web3 loses its power)
 
-`NAME# ` begins a command that root runs on this host, and `> ` continues it. The next lines are its
-output. There, `…` stands for any text on a line, and alone on a line for any number of lines. If no
+`NAME# ` begins a command that root runs on this host, `laptop$ ` one of the operator, and `> `
+continues it. The next lines are its output.
+ There, `…` stands for any text on a line, and alone on a line for any number of lines. If no
 output is shown, any output is correct. The command must succeed, unless the output ends with
 `[exit N]`. A line in brackets is an event on a host: it loses its power, or its disk.
 
@@ -32,7 +33,7 @@ READ_ONLY_COMMANDS = re.compile(
     r"|discovery|topology)( --?\w[^|;&]*)?|muster kv (get|ls) .*|muster keys status"
 )
 PASTE = "(paste it)"
-_PROMPT = re.compile(r"(\w+)# (.*)")
+_PROMPT = re.compile(r"(\w+)[#$] (.*)")
 _EVENT = re.compile(r"\((\w+) loses its (power|disk)\)")
 _EXIT = re.compile(r"\[exit (\d+)\]")
 
