@@ -10,10 +10,11 @@ from pathlib import Path
 from typing import Final
 
 from hostkit.cache import cached
+from muster.hosts.source import SOURCES
 from testkit.releases import COMMITS, ROOT
 
 QUICK: Final = {"DPKG_DEB_COMPRESSOR_TYPE": "gzip", "DPKG_DEB_COMPRESSOR_LEVEL": "1"}
-NOT_PACKAGED: Final = ("tests/", "benchmarks/", "scripts/", ".ci/", ".github/", "Makefile")
+NOT_PACKAGED: Final = ("tests/", "benchmarks/", "scripts/", ".ci/", ".github/")
 
 
 def build(source: Path, out: Path, *revisions: str) -> None:
@@ -49,7 +50,8 @@ def wheel() -> Path:
 
 
 def _content(root: Path) -> list[tuple[str, bytes]]:
-    files = [root / name for name in working_tree(root) if not name.startswith(NOT_PACKAGED)]
+    names = working_tree(root)
+    files = [root / x for x in names if x in SOURCES or not x.startswith(NOT_PACKAGED)]
     return [(str(x.relative_to(root)), x.read_bytes()) for x in files if x.is_file()]
 
 
