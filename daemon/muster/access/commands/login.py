@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from muster.base.atomic_files import replacing
 from muster.control.cli import render
 from muster.control.cli.context import Command, Context, Exit
 from muster_protocol.errors import LocalError, UsageError
@@ -67,6 +66,7 @@ def _login(args: argparse.Namespace, context: Context) -> int:
 
 def log_in(context: Context, addresses: str, *, token: str) -> WhoamiResult:
     """Check a login, and store it. Errors: as `Client.call`; UsageError, OSError."""
+    from muster.base.atomic_files import replacing
     from muster.client.settings import Login
 
     path = Path(_path(context))

@@ -25,7 +25,7 @@ _COMMANDS: Final = {
     "rm": "destroy del prune purge",
     "history": "rollout revisions",
     "rollback": "undo revert",
-    "members": "nodes node hosts host",
+    "members": "nodes node host",
     "drain": "cordon taint",
     "undrain": "uncordon",
     "status": "cluster-info cluster health",

@@ -12,7 +12,6 @@ from muster.control.cli.parser import seconds
 from muster.control.cli.render import Block, Table
 from muster_protocol.base import features
 from muster_protocol.control.bases import DoneResult
-from muster_protocol.programs.conditions import serves
 from muster_protocol.programs.released_reasons import OF_NOTE, failed_hosts, link_warning, received
 
 if TYPE_CHECKING:
@@ -451,6 +450,8 @@ def _until_drained(
 
 def _awaits_boot(context: Context, start: Start, listed: ProgramsResult, host: str) -> bool:
     """Whether a program serves with fewer instances until the host is back. A note says so."""
+    from muster_protocol.programs.conditions import serves
+
     instances = (x for row in listed.programs if row.name == start.name for x in row.copies)
     lacks_host = start.error is not None and start.error.is_about_hosts
     if is_spare := lacks_host and any(serves(each.judged) for each in instances):

@@ -105,7 +105,7 @@ def open_connections(ips: Collection[str], uid: int) -> Iterator[Connection]:
     forms = [*ips, *(f"::ffff:{ip}" for ip in ips if "." in ip)]
     printed = {_printed(ipaddress.ip_address(each).packed) for each in forms}
     for table in filter(Path.exists, (Path("/proc/net/tcp"), Path("/proc/net/tcp6"))):
-        for line in table.read_text().splitlines()[1:]:
+        for line in table.read_text().split("\n")[1:-1]:
             _, local, remote, state, _, _, _, owner, _, inode, *_ = line.split()
             is_ours = int(owner) == uid or inode == "0"
             if is_ours and state in OPEN_STATES and local.partition(":")[0] in printed:
