@@ -189,9 +189,10 @@ def test_a_repository_that_is_away_for_ten_minutes_stops_no_commit(archived, sha
     archived.sql("ALTER SYSTEM SET wal_keep_size = 0")
     archived.sql("ALTER SYSTEM SET max_wal_size = '128MB'")
     archived.sql("SELECT pg_reload_conf()")
-    archived.sql("CHECKPOINT")
     archived.sql("SELECT pg_sleep(2)")  # a commit after the backup's last second has to arrive
     archived.await_file(archived.switch_segment())
+    archived.cluster.run("muster postgres archive db")  # an outage shows the last check's times
+    archived.sql("CHECKPOINT")
     primary.disk.fill(leave_bytes=800 * 2**20)
     began = time.time()
     with archived.bucket.down():
