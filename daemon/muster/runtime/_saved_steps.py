@@ -54,7 +54,9 @@ ATTEMPT: Final = contextvars.ContextVar["Attempt | None"]("ATTEMPT", default=Non
 STEP_KEY: Final = contextvars.ContextVar("STEP_KEY", default="")
 """That of the step to which the present task belongs."""
 FIRST_RUN_WALL: Final = contextvars.ContextVar("FIRST_RUN_WALL", default=0.0)
-"""When that step ran first; 0 if it does now."""
+"""When that step ran first."""
+IS_RERUN: Final = contextvars.ContextVar("IS_RERUN", default=False)
+"""Whether it has run before."""
 
 
 @overload
@@ -249,12 +251,12 @@ class Attempt:
         self, name: str, arguments: str, work: Callable[[], Any], kind: Any, is_retriable: bool
     ) -> SavedStep | None:
         """Run a step that has not ended, and save it. None: it does not start."""
-        if name in self._saved:
-            FIRST_RUN_WALL.set(self._saved[name].begun_wall)
+        IS_RERUN.set(name in self._saved)
         try:
             if (begun := await self._begin(name, arguments)) is None:
                 return None
             STEP_KEY.set(begun.key)
+            FIRST_RUN_WALL.set(begun.begun_wall)
             with self._span(name) as span, span.as_parent():
                 ended = await _ended(name, begun, work, kind)
             await self._log.save(name, ended)

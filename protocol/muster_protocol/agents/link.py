@@ -103,7 +103,8 @@ NEW: Final = CallOutcome(refusal="new", why="the agent has not got this call")
 
 class OfStep(msgspec.Struct, frozen=True, array_like=True):
     """A saved step makes this call. `place`: the same for the n-th call of one action in each run
-    of the step, whatever its arguments. `begun_wall`: when the step ran first; 0 if it does now."""
+    of the step, whatever its arguments. `begun_wall`: when the step ran first; 0 if it does now,
+    and makes this call for the first time."""
 
     place: Annotated[str, msgspec.Meta(max_length=32)]
     begun_wall: float = 0.0

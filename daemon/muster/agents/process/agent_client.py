@@ -37,7 +37,7 @@ from muster.client.bursts import Age, Bursts
 from muster.client.errors import TimedOut
 from muster.client.large_calls import ChunkedCall, arguments
 from muster.client.streamed_calls import LEAVE_TIMEOUT_S, StreamedCall
-from muster.runtime._saved_steps import FIRST_RUN_WALL, STEP_KEY
+from muster.runtime._saved_steps import FIRST_RUN_WALL, IS_RERUN, STEP_KEY
 from muster.runtime.actions import NO_OTHERS, OtherAgent, OtherAgents, checked_timeout
 from muster.runtime.asyncio_actions import in_trio
 from muster.runtime.tracing import TRACE
@@ -85,8 +85,17 @@ knows it already, need one round."""
 SendCall = Callable[[AgentCall], Awaitable[Ending]]
 """Sends a call, and waits for its reply."""
 
-_Origin = tuple[str, OfStep | None]
-"""The id from which that of a call is derived, and the saved step that makes the call."""
+_SendStep = Callable[[Step], Awaitable[CallOutcome]]
+
+
+class _Identity(msgspec.Struct, frozen=True):
+    """What makes a call the same in each try. `origin`: the id from which its `session` is derived.
+    `digest`: of its agent, action and arguments. `step`: the saved step that makes it."""
+
+    origin: str
+    digest: bytes
+    session: str
+    step: OfStep | None
 
 
 class AgentClient(OtherAgents):
@@ -112,16 +121,9 @@ class AgentClient(OtherAgents):
         """The calls of this try, by their origins and digests."""
         self._step_call_counts: Counter[tuple[str, str, str]] = Counter()
         """The calls of each saved step, by agent and action."""
+        self._failed: dict[tuple[str, bytes], list[_Identity]] = {}
+        """The calls of steps that have got no result, by their origins and digests."""
         self._bursts = Bursts(TrioBackend(None))
-
-    def _origin(self, name: str, action: str) -> _Origin:
-        """A saved step numbers its own calls, because a rerun skips those of finished steps. Call
-        this in the action's own task, where they come in order."""
-        if not (key := STEP_KEY.get()):
-            return self._id, None
-        self._step_call_counts[key, name, action] += 1
-        place = encode((key, name, action, self._step_call_counts[key, name, action]))
-        return key, OfStep(hashlib.blake2b(place, digest_size=8).hexdigest(), FIRST_RUN_WALL.get())
 
     def agent(self, name: str, key: str = "", *, timeout_s: float | None = None) -> OtherAgent:
         """An agent of this cluster."""
@@ -155,22 +157,21 @@ class AgentClient(OtherAgents):
     ) -> Any:
         """Call an agent. A large reply may be a `Payload`."""
         with _spans.NO_SPAN if name == SHARED else _spans.of_call(name, action) as span:
-            call = functools.partial(self._call, self._origin(name, action))
-            return await in_trio(call, name, action, params, span.context, timeout_s)
+            bytes_max = CALL_BYTES_MAX if name == SHARED else BLOB_BYTES_MAX
+            payload = arguments(name, action, params, bytes_max)
+            identity = self._identify(name, action, payload)
+            call = ChunkedCall(name, action, payload, identity.session, self._blobs, span.context)
+            try:
+                return await in_trio(self._call, call, self._sender(identity, timeout_s))
+            except BaseException:
+                if identity.step is not None:
+                    # Its retry is a repetition, which looks for the receipt in all instances.
+                    step = replace(identity.step, begun_wall=FIRST_RUN_WALL.get())
+                    failed = self._failed.setdefault((identity.origin, identity.digest), [])
+                    failed.append(replace(identity, step=step))
+                raise
 
-    async def _call(
-        self,
-        origin: _Origin,
-        name: str,
-        action: str,
-        params: dict[str, Any],
-        context: str,
-        timeout_s: float,
-    ) -> Any:
-        bytes_max = CALL_BYTES_MAX if name == SHARED else BLOB_BYTES_MAX
-        payload = arguments(name, action, params, bytes_max)
-        session, send = self._begin(origin, name, action, payload, timeout_s)
-        call = ChunkedCall(name, action, payload, session, self._blobs, context)
+    async def _call(self, call: ChunkedCall, send: _SendStep) -> Any:
         try:
             return _answer(await call.run_async(send))
         except TimedOut as error:
@@ -179,8 +180,8 @@ class AgentClient(OtherAgents):
     def stream(self, name: str, called: Called, timeout_s: float) -> AsyncGenerator[Any]:
         """Errors: as `call`."""
         payload = arguments(name, called.name, called.params, copy=False)
-        origin = self._origin(name, called.name)
-        session, send = self._begin(origin, name, called.name, payload, timeout_s)
+        identity = self._identify(name, called.name, payload)
+        send = self._sender(identity, timeout_s)
 
         async def request(step: Step) -> CallOutcome:
             try:
@@ -198,41 +199,53 @@ class AgentClient(OtherAgents):
             called,
             answer=_answer,
             now=time.monotonic,
-            session=session,
+            session=identity.session,
             trace_id=self._trace_id,
             blobs=self._blobs,
         )
         return call.async_items(request, functools.partial(in_trio, leave))
 
-    def _begin(
-        self,
-        origin: _Origin,
-        name: str,
-        action: str,
-        payload: bytes | payloads.Payload,
-        timeout_s: float,
-    ) -> tuple[str, Callable[[Step], Awaitable[CallOutcome]]]:
-        """The session of a new call, and the function that sends its requests. Errors: Refused."""
+    def _identify(self, name: str, action: str, payload: bytes | payloads.Payload) -> _Identity:
+        """Number a call. Call this in the action's own task, where calls come in order.
+
+        A saved step numbers its own calls, because a rerun skips those of finished steps. If it
+        retries a call, that keeps its identity: in a rerun, the first try may succeed.
+
+        Errors: Refused.
+        """
         first, *rest = (payload,) if isinstance(payload, bytes) else payload.plain_parts()
         whole = hashlib.blake2b(encode((name, action, msgspec.Raw(bytes(first)))), digest_size=8)
         for part in rest:
             whole.update(part)
         digest = whole.digest()
-        origin_id, of_step = origin
-        self._call_counts[origin_id, digest] += 1
         if self._above.count(digest) >= CIRCLES_MAX:
             raise Refused("circle", f"{name} {action} waits for itself: agents call in a circle")
-        id_ = encode((origin_id, digest, self._call_counts[origin_id, digest]))
+        origin = (key := STEP_KEY.get()) or self._id
+        if failed := self._failed.get((origin, digest)):
+            return failed.pop(0)
+        self._call_counts[origin, digest] += 1
+        id_ = encode((origin, digest, self._call_counts[origin, digest]))
         session = hashlib.blake2b(id_, digest_size=16).hexdigest()
+        return _Identity(origin, digest, session, self._of_step(key, name, action) if key else None)
+
+    def _of_step(self, key: str, name: str, action: str) -> OfStep:
+        self._step_call_counts[key, name, action] += 1
+        place = encode((key, name, action, self._step_call_counts[key, name, action]))
+        begun_wall = FIRST_RUN_WALL.get() if IS_RERUN.get() else 0.0
+        return OfStep(hashlib.blake2b(place, digest_size=8).hexdigest(), begun_wall)
+
+    def _sender(self, identity: _Identity, timeout_s: float) -> _SendStep:
+        """The function that sends the requests of a call."""
+        of_step = identity.step
 
         async def send(step: Step) -> CallOutcome:
-            call = step.as_call((*self._above, digest))
+            call = step.as_call((*self._above, identity.digest))
             if of_step is not None:  # a parked turn may repeat its step hours later
-                call = replace(call, request_id=session, id_is_optional=True, step=of_step)
+                call = replace(call, request_id=identity.session, id_is_optional=True, step=of_step)
             attempt = functools.partial(self._send, call, Age())
             return await self._bursts.call(step.agent, step.action, timeout_s, attempt)
 
-        return session, send
+        return send
 
     async def _send(
         self, call: AgentCall, age: Age, action: str, within_s: float, *, may_defer: bool

@@ -35,6 +35,17 @@ class Ledger(muster.Agent):
         self.state.cents += 1
         return f"{self.state.cents}{' ' * size}"
 
+    @muster.action
+    def credit_unless_locked(self) -> str:
+        if not self.entries:
+            raise muster.Refused("locked", "try again")
+        return self.credit()
+
+    @muster.action(exclusive=True)
+    async def credit_slowly(self) -> str:
+        await in_trio(trio.sleep, 5)
+        return self.credit()
+
     @muster.action(exclusive=True)
     async def credit_in_turn(self) -> str:
         return self.credit()
@@ -196,6 +207,56 @@ async def test_a_repeated_step_cannot_call_with_other_arguments(autojump_clock, 
         with pytest.raises(muster.Refused, match=r"other arguments.*perhaps done: book"):
             await go_on(cluster)
         assert cluster.state("ledger").cents == 1
+
+
+def insistent_desk(action, *, then=()):
+    """Its step tries a call until that succeeds, and fails once. `then`: the rerun's more calls."""
+    failures = [ConnectionError("the line is down")]
+
+    class Desk(desk(action)):
+        async def book(self) -> str:
+            ledger = self.cluster.agent("ledger", timeout_s=2)
+            answer = None
+            while answer is None:
+                try:
+                    answer = await ledger.call(action)
+                except (muster.Refused, muster.OutcomeUnknown):
+                    await self.cluster.agent("ledger").call("fill", count=1)
+            if failures:
+                raise failures.pop()
+            for each in then:
+                answer += await ledger.call(each)
+            return answer
+
+    return Desk
+
+
+@pytest.mark.parametrize("action", ["credit_unless_locked", "credit_slowly"])
+async def test_a_step_that_retries_its_call_changes_the_agent_once(autojump_clock, action):
+    async with Cluster(insistent_desk(action), Ledger) as cluster:
+        await park(cluster)
+        await cluster.advance(100)
+        assert await go_on(cluster) == "1"
+        assert cluster.state("ledger").cents == 1
+
+
+async def test_a_retried_call_looks_for_its_receipt_in_all_instances(autojump_clock, monkeypatch):
+    """The daemon does so for a call with a `begun_wall`."""
+    sent = []
+    as_try = agent_client.as_try
+    monkeypatch.setattr(
+        agent_client, "as_try", lambda call, *a, **k: sent.append(call) or as_try(call, *a, **k)
+    )
+    async with Cluster(insistent_desk("credit_unless_locked"), Ledger) as cluster:
+        await park(cluster)
+    assert [bool(call.step.begun_wall) for call in sent] == [False, False, True]
+
+
+async def test_an_equal_call_after_a_retried_one_is_new(autojump_clock):
+    action = "credit_unless_locked"
+    async with Cluster(insistent_desk(action, then=[action]), Ledger) as cluster:
+        await park(cluster)
+        assert await go_on(cluster) == "12"
 
 
 async def test_a_call_that_has_changed_nothing_may_get_other_arguments(autojump_clock):
