@@ -633,6 +633,13 @@ class Agent(Acting):
 
 
 @functools.lru_cache
+def action_for_failure(agent: Agent, name: str) -> str:
+    """The name of the action that runs when this one has finally failed; "" if none does. A new
+    method of `Agent` could shadow a user's action."""
+    declared = agent._wiring.failures.get(name)
+    return "" if declared is None else declared.name
+
+
 def _missing(step: type[msgspec.Struct], target: type[msgspec.Struct], is_durable: bool) -> str:
     """A parameter that the action for the failure of a step needs and does not get; "" if there is
     none. An agent with a key is made each time it wakes, and this takes longer than all the rest.

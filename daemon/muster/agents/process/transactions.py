@@ -34,7 +34,7 @@ from muster.agents.process.plans import Plans, limit_of, may_repeat, tries_of
 from muster.runtime._capacity import check_size
 from muster.runtime._saved_form import saved_arguments
 from muster.runtime.actions import Action, given_arguments, is_one_of
-from muster.runtime.agent import Agent, StateInvalid, Tick
+from muster.runtime.agent import Agent, StateInvalid, Tick, action_for_failure
 from muster.runtime.directives import (
     ActionFailed,
     ActionSucceeded,
@@ -171,7 +171,7 @@ class Transactions:
         action that may have to follow a step. `retention_s`: of a durable turn's receipt."""
         if (declared := self._agent.action(planned.timer.action)).durable:
             if not planned.turn:
-                self._check_new_turn(declared)
+                self._check_new_turn(declared, planned.id)
             arguments = arguments_digest(declared, params)
             wall = self._wall()
             self._journal.begin(turn_of(planned), arguments, retention_s=retention_s, wall=wall)
@@ -189,12 +189,18 @@ class Transactions:
                 return begun
         return replace(planned, tries=0) if planned.tries else planned
 
-    def _check_new_turn(self, declared: Action) -> None:
-        """Errors: Refused if no durable turn of this action may begin now."""
+    def _check_new_turn(self, declared: Action, id_: str) -> None:
+        """Errors: Refused if the durable turn with this planned id may not begin now."""
         if not self.saves_turns():
             needed = features.DURABLE_TURNS.cluster_version
             raise Refused("unsupported", f"a durable turn needs cluster version {needed}")
-        for earlier in self._plans.records() if declared.refuse_while_parked else ():
+        if not declared.refuse_while_parked:
+            return
+        handler = action_for_failure(self._agent, declared.name)
+        for earlier in self._plans.records():
+            if earlier.follows and earlier.timer.action == handler and earlier.id != id_:
+                reason = f"an earlier turn has failed, and {handler} has not ended"
+                raise Refused("gave-up", f"{reason}: see `muster state show {self._agent.name}`")
             if earlier.turn == DURABLE and earlier.timer.action == declared.name:
                 fix = f"continue it with `muster state retry {self._agent.name}`"
                 raise Refused("gave-up", f"an earlier turn of {declared.name} is parked: {fix}")

@@ -591,6 +591,26 @@ async def test_a_parked_turn_can_keep_new_ones_of_its_action_from_paying(world, 
         await go(cluster, "r2")  # the refusal has not used this id up
 
 
+async def test_a_turn_that_is_not_yet_undone_holds_back_its_action(world, autojump_clock):
+    class Shop(shop(steps(world, "pay", "mail"), retries=0, refuse_while_parked=True)):
+        @muster.action
+        def undo(self) -> None:
+            if not self.state.lines:
+                raise ConnectionError("the books are closed")
+
+        failures: ClassVar = {"go": undo}
+
+    world.failures["mail"] = 1
+    async with Cluster(Shop) as cluster:
+        await refusal(go(cluster))
+        await cluster.kill_host()
+        assert "has failed, and undo has not ended" in str(await refusal(go(cluster, "r2")))
+        assert world.attempts == 1
+        await anna(cluster).call("note", text="open")
+        await cluster.advance(60)
+        await go(cluster, "r2")
+
+
 def test_only_a_durable_turn_can_refuse_while_parked():
     with pytest.raises(muster.UsageError, match="add durable=True"):
         shop(None, durable=False, refuse_while_parked=True)
