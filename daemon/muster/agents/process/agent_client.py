@@ -82,6 +82,9 @@ CIRCLES_MAX: Final = 4
 """How often the same call may wait for itself. Agents that pass something on in a ring, until one
 knows it already, need one round."""
 
+_WITHOUT_ANSWER: Final = "unknown-outcome", ITEMS_LOST
+"""A step cannot save these outcomes. If a receipt causes them, no retry of its turn helps."""
+
 SendCall = Callable[[AgentCall], Awaitable[Ending]]
 """Sends a call, and waits for its reply."""
 
@@ -243,7 +246,11 @@ class AgentClient(OtherAgents):
             if of_step is not None:  # a parked turn may repeat its step hours later
                 call = replace(call, request_id=identity.session, id_is_optional=True, step=of_step)
             attempt = functools.partial(self._send, call, Age())
-            return await self._bursts.call(step.agent, step.action, timeout_s, attempt)
+            outcome = await self._bursts.call(step.agent, step.action, timeout_s, attempt)
+            if of_step and of_step.begun_wall and outcome.refusal in _WITHOUT_ANSWER:
+                fix = f"If each retry ends so, check {step.agent}, and use `muster state forget`"
+                return replace(outcome, why=f"{outcome.why}. {fix}")
+            return outcome
 
         return send
 

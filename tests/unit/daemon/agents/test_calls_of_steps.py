@@ -167,7 +167,7 @@ async def test_a_lost_answer_is_neither_a_refusal_nor_a_second_change(autojump_c
         await park(cluster)
         await cluster.advance(100)
         await cluster.agent("ledger").call("credit")
-        with pytest.raises(muster.Refused, match=r"too large to keep .perhaps done: book"):
+        with pytest.raises(muster.Refused, match=r"to keep.*state forget` .perhaps done: book"):
             await go_on(cluster)
         assert cluster.state("ledger").cents == 2
 
@@ -278,6 +278,16 @@ async def test_a_step_that_is_repeated_days_later_changes_nothing(autojump_clock
             with pytest.raises(muster.Refused, match="has forgotten whether"):
                 await go_on(cluster)
         assert cluster.state("ledger").cents == 2
+
+
+async def test_the_problem_of_a_refused_repetition_names_the_way_out(autojump_clock):
+    async with Cluster(desk("credit"), Ledger) as cluster:
+        await park(cluster)
+        await cluster.advance(9 * 86_400)
+        with pytest.raises(muster.Refused):
+            await go_on(cluster)
+        [problem] = filter(None, cluster._agents.problems().values())
+        assert str(problem).endswith("check ledger, and use `muster state forget`")
 
 
 async def test_a_repeatable_action_is_repeated_however_late(autojump_clock):
