@@ -20,7 +20,7 @@ from __future__ import annotations
 import hashlib
 import itertools
 import math
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from typing import Any, Final
 
 import msgspec
@@ -35,8 +35,8 @@ from muster_protocol.agents.entries import (
     TooLarge,
 )
 from muster_protocol.agents.link import CALL_S_MAX, AgentCall, OfStep
-from muster_protocol.agents.planned import PlannedAction
-from muster_protocol.agents.state import SavedTimer
+from muster_protocol.agents.planned import PlannedAction, planned_in
+from muster_protocol.agents.state import SavedState, SavedTimer
 from muster_protocol.base.wire.framing import Decoder, encode
 from muster_protocol.programs.agent_names import key_of
 
@@ -187,6 +187,14 @@ def check_entry(key: str, value: bytes) -> bool:
     elif key.startswith(RECEIPTS):
         _RECEIPTS.decode(value)
     return key.startswith((STEPS, RECEIPTS))
+
+
+def has_turns(saved: Iterable[SavedState], entry_keys: Iterable[str]) -> bool:
+    """Whether these data of agents need `features.DURABLE_TURNS`. An earlier release would show a
+    journal to its agent, and run a turn without its steps."""
+    planned = (each for state in saved for each in planned_in("", state))
+    has_journal = any(key.startswith((RECEIPTS, STEPS)) for key in entry_keys)
+    return has_journal or any(each.turn for each in planned)
 
 
 class Journal:

@@ -26,8 +26,7 @@ from muster.agents.stored.staging import ALL_ENTRIES
 from muster.agents.stored.tasks import POLL_INTERVAL_S, finish_import
 from muster_protocol.agents.entries import PURGE_MARKER
 from muster_protocol.agents.export_lines import ExportedAgent, check_agent
-from muster_protocol.agents.journal import RECEIPTS, STEPS
-from muster_protocol.agents.planned import planned_in
+from muster_protocol.agents.journal import has_turns
 from muster_protocol.agents.staged import BLANK, directory_of, head_of, staged_entries_of
 from muster_protocol.agents.state import IMPORTING, SAVED_STATES
 from muster_protocol.base import features
@@ -159,8 +158,10 @@ async def import_pieces(
     """Store pieces. Without `reload`, the class must be stopped. Errors: Refused, UsageError."""
     name = params.name
     for piece in params.pieces:
-        check_agent(ExportedAgent(piece.key, piece.saved or BLANK, piece.entries))
-        if not features.DURABLE_TURNS.in_cluster(cluster_version) and _has_turns(piece):
+        saved = piece.saved or BLANK
+        check_agent(ExportedAgent(piece.key, saved, piece.entries))
+        takes_turns = features.DURABLE_TURNS.in_cluster(cluster_version)
+        if not takes_turns and has_turns([SAVED_STATES.decode(saved)], piece.entries):
             use = f"{name}/{piece.key} has saved turns or receipts: their import"
             raise Refused("unsupported", features.DURABLE_TURNS.refusal(cluster_version, use))
     program, is_unchanged = await store.keyed_class(name)
@@ -189,13 +190,6 @@ async def import_pieces(
     written = await concurrently(functools.partial(put, writer.write), rest)
     revisions |= zip((piece.key for piece in rest), written, strict=True)
     return PiecesResult(revisions=revisions)
-
-
-def _has_turns(piece: AgentPiece) -> bool:
-    """An earlier release would show a journal to the agent, and run a turn without its steps."""
-    planned = planned_in(piece.key, SAVED_STATES.decode(piece.saved or BLANK))
-    has_journal = any(key.startswith((RECEIPTS, STEPS)) for key in piece.entries)
-    return has_journal or any(each.turn for each in planned)
 
 
 class _Writer:

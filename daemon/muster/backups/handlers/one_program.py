@@ -19,6 +19,7 @@ from muster.scheduler.handlers.ports import ProgramHandlerContext
 from muster.scheduler.handlers.unfinished_restores import RESTORING, marker
 from muster.scheduler.handlers.versions import Versions
 from muster.store.handlers.stored_records import StoredRecords, as_error, until_cluster_version
+from muster_protocol.agents.journal import has_turns
 from muster_protocol.agents.state import SAVED_STATES
 from muster_protocol.base import features
 from muster_protocol.base.wire.framing import encode
@@ -91,10 +92,23 @@ class RestoreHandlers(Handlers[ProgramHandlerContext]):
             if not (key.startswith(own) or key == name):
                 raise UsageError(f"{key!r} belongs to no agent of {name}")
         states = {key: _without_revisions(key, value) for key, value in params.states.items()}
+        await self._check_turns(params)
         for prefix, values in ((STATES, states), (ENTRIES, params.entries)):
             if values:
                 await self._commit([name], params.backup, partial(_stored, prefix, values))
         return DoneResult(message=f"the states of {params.name} are stored")
+
+    async def _check_turns(self, params: b.RestoreStatesParams) -> None:
+        """Errors: Refused if these data have durable turns, which the cluster does not know."""
+        feature = features.DURABLE_TURNS
+        if feature.in_cluster(self._node.cluster_version()):
+            return
+        states = map(SAVED_STATES.decode, params.states.values())
+        if has_turns(states, (key.partition("\0")[2] for key in params.entries)):
+            await until_cluster_version(self._node, feature)
+            if not feature.in_cluster(version := self._node.cluster_version()):
+                use = f"{params.name} has saved turns or receipts: their restore"
+                raise Refused("unsupported", feature.refusal(version, use))
 
     async def restore_finish(self, params: b.RestoreFinishParams, caller: Caller) -> DoneResult:
         self._audit.command(caller, "restore finish", {"program": ", ".join(params.names)})
