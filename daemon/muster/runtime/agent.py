@@ -636,7 +636,7 @@ class Agent(Acting):
 def action_for_failure(agent: Agent, name: str) -> str:
     """The name of the action that runs when this one has finally failed; "" if none does. A new
     method of `Agent` could shadow a user's action."""
-    declared = agent._wiring.failures.get(name)
+    declared = agent._wiring.failures.get(name)  # noqa: SLF001 (of this module's class)
     return "" if declared is None else declared.name
 
 
