@@ -96,6 +96,11 @@ class Fleet:
                 reached.append(destination)
             except Away as error:
                 away[destination] = error
+            except Busy as error:
+                if error.holder == self._holder:
+                    reason = f"{shell.name} is the same machine as an earlier host"
+                    raise UsageError(reason) from None
+                raise
             shell.name = names.get(destination, destination)
 
         def read(destination: str) -> None:
@@ -108,13 +113,8 @@ class Fleet:
         return away
 
     def _open(self, shell: Shell, *, may_prompt: bool = False) -> None:
-        try:
-            if shell.open(self._holder, may_prompt=may_prompt) and self._holder:
-                self.report(shell.name, "waiting for the step of an earlier command")
-        except Busy as error:
-            if error.holder == self._holder:
-                raise UsageError(f"{shell.name} is the same machine as an earlier host") from None
-            raise
+        if shell.open(self._holder, may_prompt=may_prompt) and self._holder:
+            self.report(shell.name, "waiting for the step of an earlier command")
 
     def _probe(self, file: HostsFile, destination: str) -> None:
         self.facts.pop(destination, None)

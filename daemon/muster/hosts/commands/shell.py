@@ -37,11 +37,9 @@ SSH_FAILED: Final = 255
 
 OPTIONS: Final = (
     *("-Tax", "-oClearAllForwardings=yes", "-oRemoteCommand=none", "-oControlPersist=no"),
-    *(
-        "-oServerAliveInterval=5",
-        "-oServerAliveCountMax=6",
-        f"-oConnectTimeout={CONNECT_TIMEOUT_S}",
-    ),
+    *("-oServerAliveInterval=5", "-oServerAliveCountMax=6"),
+    f"-oConnectTimeout={CONNECT_TIMEOUT_S}",
+    "-oLogLevel=INFO",  # QUIET hides all reasons, and DEBUG prints the command with sudo's prompt
 )
 
 PROMPT: Final = "muster-password:"

@@ -17,13 +17,14 @@ PROGRAMS = {
         echo "$*" >>$HERE/arguments
         if [ -e $HERE/refusal ]; then cat $HERE/refusal >&2; rm $HERE/refusal; exit 255; fi
         for last; do :; done
+        case $* in *-oLogLevel=INFO*) ;; *) cat $HERE/debug 2>/dev/null && echo "$last" >&2 ;; esac
         echo 'Welcome to the host'
         exec sh -c "$last"
     """,
     "id": "echo 1000",
     "sudo": """
         until [ ! -e $HERE/password ] || [ "$line" = "$(cat $HERE/password)" ]; do
-            printf %s "$3" >&2
+            printf "${FORM:-%s}" "$3" >&2
             read -r line || exit 1
             echo "$line" >>$HERE/read
         done
@@ -71,6 +72,19 @@ def test_a_second_prompt_gets_no_reply(shell, tmp_path):
     with pytest.raises(NotDone, match="ops@a: sudo refuses the password"):
         shell.open("")
     assert (tmp_path / "read").read_text() == "tea\n"
+
+
+def test_the_prompt_of_sudo_rs_is_answered(shell, tmp_path, monkeypatch):
+    monkeypatch.setenv("FORM", "[sudo: %s] Password: ")
+    (tmp_path / "password").write_text("tea")
+    shell.open("")
+    assert shell.run("cat", b"data") == "data"
+
+
+def test_the_users_log_level_does_not_pass_for_a_prompt(shell, tmp_path):
+    (tmp_path / "debug").touch()
+    shell.open("")
+    assert shell.run("echo up") == "up\n"
 
 
 def test_only_a_connection_that_has_timed_out_is_repeated(shell, tmp_path, monkeypatch):
