@@ -45,8 +45,10 @@ outdated() {
     done
 }
 needs_reboot() {
-    newest=$(ls /boot/vmlinuz-*-"$(uname -r | cut -d- -f3-)" | sort -V | tail -n 1)
-    ls /run/reboot-required || echo "$newest" | grep -vxF "/boot/vmlinuz-$(uname -r)"
+    release='[^-]*(-[0-9.]+)?-'  # 6.1.0-25-amd64, and since Debian 13, 6.12.43+deb13-amd64
+    flavour=$(uname -r | sed -E "s/^$release//")
+    ls /run/reboot-required || ls /boot | grep -Ex "vmlinuz-$release$flavour" |
+        sort -V | tail -n 1 | grep -vxF "vmlinuz-$(uname -r)"
 }
 running() {
     for unit in musterd muster-worker wg-quick@$tunnel; do
@@ -133,6 +135,8 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     cluster: str = ""
     me: Member | None = None
     members: tuple[Member, ...] = ()
+    departed: frozenset[str] = frozenset()
+    """The names of those that have left, or are forgotten."""
     is_admin: bool = False
     running: tuple[str, ...] = ()
     """The units that are active and enabled."""
@@ -146,6 +150,11 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def is_set_up(self) -> bool:
         return bool(self.secret or self.cluster)
+
+    @property
+    def is_before_0_7(self) -> bool:
+        """Such a release lacks `config set`, and drains no host of a service that needs all."""
+        return self.version.startswith(tuple(f"0.{minor}." for minor in range(7)))
 
     @property
     def release(self) -> str:
@@ -179,7 +188,8 @@ def _facts(said: Mapping[str, str], host: str, paths: list[str]) -> Facts:
     }
     listeners = {row[0]: " ".join(row[1:]) or "the kernel" for row in words("listeners")}
     status = parsed("status")
-    members = tuple(_members(parsed("members").get("members", ())))
+    rows = parsed("members").get("members", ())
+    members = tuple(_members(rows))
     endpoints = {key: endpoint for key, endpoint in words("endpoints")}  # noqa: C416 (for mypy)
     is_active = said["ufw"].startswith("Status: active")
     return Facts(
@@ -201,6 +211,7 @@ def _facts(said: Mapping[str, str], host: str, paths: list[str]) -> Facts:
         cluster=status.get("cluster", ""),
         me=next((each for each in members if each.id == status.get("node")), None),
         members=members,
+        departed=frozenset(row["name"] for row in rows) - {each.name for each in members},
         is_admin=said["login"] == "root" or "admin" in parsed("whoami").get("grants", ()),
         running=tuple(said["running"].split()),
         outdated=tuple(said["outdated"].split()),

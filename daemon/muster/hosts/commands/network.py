@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import collections
 import ipaddress
+import re
 from collections.abc import Collection, Iterator, Mapping
 from typing import Final
 
@@ -146,7 +147,8 @@ def member_rule(address: str) -> str:
 
 def has_rule(rule: str, added: Collection[str]) -> bool:
     """Whether ufw has a rule for these packets. A new one would replace even a denial."""
-    return any(line.partition(" comment ")[0].split()[2:] == rule.split() for line in added)
+    rules = (re.sub(r" log(-all)?\b| comment .*", "", line) for line in added)
+    return any(each.split()[2:] == rule.split() for each in rules)
 
 
 def has_own_rule(rule: str, added: Collection[str]) -> bool:

@@ -63,6 +63,7 @@ dpkg-deb --show --showformat='${Package} ${Version} ${Architecture} ${Built-For}
 UPLOAD: Final = f"""
 mkdir -p {CACHE}
 find {CACHE} -type f -mtime +90 -delete
+trap 'rm -f "$file.part"' EXIT  # it may have filled the disk
 cat >"$file.part"
 echo "$digest  $file.part" | sha256sum --check --quiet >&2
 mv "$file.part" "$file"

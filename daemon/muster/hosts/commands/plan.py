@@ -126,6 +126,13 @@ class Plan:
                 raise self._misfit(name, reason)
             if not facts.is_set_up:
                 self._check_new(name, facts, replaced)
+            elif self._has_left(name, facts):
+                how = "to add it again, purge muster there"
+                raise NotDone(f"{name} has left the cluster; nothing has changed", how)
+
+    def _has_left(self, name: str, facts: Facts) -> bool:
+        is_off = not facts.cluster and "musterd" not in facts.running
+        return is_off and any(name in self._facts[each].departed for each in self.sponsors)
 
     def _misfit(self, name: str, reason: str) -> NotDone:
         return NotDone(f"{name} {reason}", f"correct [hosts.{name}] in {self._file.path}")
@@ -134,7 +141,7 @@ class Plan:
         if name != replaced and any(each.name == name for each in self.members):
             reason = f"{name} is not set up, but the cluster has a member of this name"
             raise NotDone(reason, f"muster hosts replace {name} {self._file.hosts[name].ssh}")
-        if _is_too_old(facts):
+        if facts.is_before_0_7:
             reason = f"{name} has muster {facts.version}, which this command cannot set up"
             raise NotDone(reason, "remove that package there")
         for port in NEEDED_PORTS:
@@ -186,7 +193,7 @@ class Plan:
                 script = bind(WRITE_FILE, path=path, mode=750 if content[:2] == b"#!" else 640)
                 what = f"{'overwrite' if facts.files[path] else 'write'} {path}"
                 yield Step(name, Stage.SETTINGS, what, script, content)
-        if _is_too_old(facts):
+        if facts.is_before_0_7:
             return
         wanted = self._wanted(name, facts)
         complete = effective(wanted) if facts.cluster else {}
@@ -259,7 +266,7 @@ class Plan:
             if facts.ufw_rules is None and facts.drops_input:
                 rules = "; ".join(network.wanted_rules(self._file, name, facts))
                 yield name, f"its firewall stays as it is, and has to allow: {rules}"
-            if _is_too_old(facts):
+            if facts.is_before_0_7:
                 yield name, "its settings stay as they are until `muster hosts upgrade`"
 
     def strays(self) -> Iterator[tuple[str, str]]:
@@ -279,11 +286,6 @@ class Plan:
 def _change(key: str, old: Any, new: Any) -> str:
     before = "" if old in (None, new) else f" in place of {inline(old)}"
     return f"set {key} = {inline(new)}{before}"
-
-
-def _is_too_old(facts: Facts) -> bool:
-    """Releases before 0.7 lack `config set` and `join --no-wait`."""
-    return facts.version.startswith(tuple(f"0.{minor}." for minor in range(7)))
 
 
 def _foreign(name: str, what: str) -> NotDone:

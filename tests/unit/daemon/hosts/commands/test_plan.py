@@ -63,6 +63,11 @@ def test_only_hosts_without_a_cluster_create_one(facts, top, founders, joiners):
         ((bare("a"), bare("b", secret="x")), "", "secret of an unknown cluster"),
         ((bare("a"), bare("b")), 'cluster_id = "c1"', "starts no second one"),
         ((member("a"), bare("b")), 'cluster_id = "c1"', "has a member of this name"),
+        (
+            (member("a", members=MEMBERS[:1], departed={"b"}), bare("b", secret="c1")),
+            'cluster_id = "c1"',
+            "b has left the cluster",
+        ),
         ((bare("a", listeners={"7411/tcp": "nc"}),), "", "nc has muster's port"),
         ((bare("a", version="0.6.0-1+deb12"),), "", "cannot set up"),
         ((bare("a", ("wg0", "10.74.0.9/24")),), 'network = "wireguard"', "network, on wg0"),
@@ -89,9 +94,10 @@ def test_only_missing_packages_are_installed():
     assert steps_at(plan, Stage.PACKAGES) == {"a": "install caddy"}
 
 
-def test_ufw_opens_neither_another_programs_port_nor_one_that_has_a_rule():
+@pytest.mark.parametrize("rule", ["ufw deny 443/tcp comment 'mine'", "ufw deny log-all 443/tcp"])
+def test_ufw_opens_neither_another_programs_port_nor_one_that_has_a_rule(rule):
     listeners = {"80/tcp": "nginx", "5432/tcp": "postgres"}
-    first = bare("a", listeners=listeners, ufw_rules=("ufw deny 443/tcp comment 'mine'",))
+    first = bare("a", listeners=listeners, ufw_rules=(rule,))
     plan = plan_for(first, bare("b", drops_input=True))
     assert steps_at(plan, Stage.NETWORK) == {"a": "let ufw allow: from 10.0.0.2"}
     assert "has to allow: from 10.0.0.1; " in dict(plan.notices())["b"]
