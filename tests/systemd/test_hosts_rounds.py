@@ -3,6 +3,7 @@
 import contextlib
 import json
 import shlex
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -111,6 +112,40 @@ def test_an_upgrade_costs_no_request(shared_lab, laptop):
     assert "already" in laptop.run(upgrade)
     older = f"muster hosts upgrade {laptop.package(packages.current(1))} --yes"
     assert "which is newer than" in laptop.run(older, code=1)
+
+
+def test_a_round_goes_on_after_the_reboot_of_a_jump_host(laptop):
+    config = f"Host b\nProxyJump a\nHostName {laptop.servers[1].address}\nHostKeyAlias b\n"
+    laptop.host.write("/root/.ssh/config", config)
+    assert "rebooted: a\n" in laptop.run("muster hosts reboot a --yes")
+    laptop.host.run("rm /root/.ssh/config")
+
+
+@pytest.mark.soak
+def test_a_host_is_replaced_by_itself_only_after_it_is_reinstalled(laptop):
+    a, b, _ = laptop.servers
+    entry = tomllib.loads(laptop.host.read("/root/hosts.toml"))["hosts"]["b"]
+    replace = f"muster hosts replace b {entry['ssh']} {laptop.package(packages.current(2))} --yes"
+    before = protection(laptop)
+    b.run("systemctl stop musterd")
+    assert "musterd is down or disabled on b" in laptop.run("muster hosts reboot --yes", code=1)
+    assert "b is not reinstalled" in laptop.run(replace, code=1)
+
+    b.run("apt-get purge -y muster")
+    laptop.interrupt(replace, "b: forget it", "b: join the cluster")
+    assert protection(laptop) == before
+    assert a.json("muster status")["members_alive"] == len(laptop.servers)
+
+
+def test_a_replacement_that_cannot_finish_does_not_begin(laptop):
+    a, *_ = laptop.servers
+    a.run("muster stop db")
+    assert "db is stopped" in laptop.run("muster hosts replace b ops@c --yes", code=1)
+    a.run("muster start db")
+    a.run("muster run --name solo --data /srv/solo --data-replicas 0 --prefer b -- sleep 1d")
+    a.run("muster stop solo")
+    assert "only b has the volume" in laptop.run("muster hosts replace b ops@c --yes", code=1)
+    a.run("muster rm solo")
 
 
 def test_a_host_that_does_not_return_ends_the_round_and_is_replaced(shared_lab, laptop):

@@ -184,10 +184,38 @@ def test_wireguard_connects_the_hosts_also_through_ufw(laptop):
     assert sorted(addresses) == [f"10.74.0.{number}:7411" for number in (1, 2, 3)]
 
     laptop.run("muster hosts reboot a --yes")
-    assert "drain, and leave" in laptop.run(f"muster hosts replace b d {package} --yes")
+    laptop.interrupt(f"muster hosts replace b d {package} --yes", "b: leave the cluster")
+    assert "b has left the cluster" in laptop.run("muster hosts setup b --yes", code=1)
     assert {members for _, members in clusters_of([a, c, d])} == {3}
     assert re.findall(r"\.(\d)/32", a.read("/etc/wireguard/wg-muster.conf")) == ["3", "4"]
     assert not b.succeeds("systemctl is-enabled musterd || systemctl is-active musterd")
     laptop.run("muster hosts check")
     private_keys = [each.run("wg show wg-muster private-key").strip() for each in (a, c, d)]
     assert not any(key in each.run("journalctl") for key in private_keys for each in servers)
+
+
+@pytest.mark.soak
+def test_a_cluster_of_the_last_release_is_taken_over_and_upgraded(laptop):
+    """The operator has drained `c`. `web` needs both other hosts, and `pinned` the first one."""
+    servers = a, _, c = laptop.rent("abc", package=packages.released("0.6.0"))
+    servers.form("--worker --allow-data /srv --allow-image 'example.org/*'")
+    a.run(
+        """set -e; muster drain c; muster run --name web --replicas 2 -- sleep 1d
+        muster run --name pinned --on a -- sleep 1d
+        muster run --name notes --data /srv/notes -- sleep 1d
+        muster run --name tick --cron '* * * * *' -- true"""
+    )
+    before = clusters_of(servers)
+
+    assert "until `muster hosts upgrade`" in laptop.run("muster hosts setup a b ops@c --yes")
+    laptop.run(f"muster hosts upgrade {laptop.package(packages.current())} --yes")
+    laptop.run("muster hosts setup --yes")
+    laptop.run("muster hosts check")
+
+    assert clusters_of(servers) == before
+    assert all(word in c.read(CONFIG) for word in ('"/srv"', '"postgres"'))
+    assert "example.org/*" in laptop.host.read("/root/hosts.toml")  # for a host's replacement
+    listed = a.json("muster ps")
+    assert [each["name"] for each in listed["hosts"] if each["is_drained"]] == ["c"]
+    states = {each["name"]: each["state"] for each in listed["programs"]}
+    assert {states[name] for name in ("web", "pinned", "notes")} == {"running"}

@@ -10,10 +10,11 @@ from typing import TYPE_CHECKING, Final
 from muster.base.config.schema import SECTIONS
 from muster.control.cli.context import Exit
 from muster.hosts.commands import hosts_file, network, rounds, serving
-from muster.hosts.commands.facts import ROUND_FILE, TUNNEL, Member
+from muster.hosts.commands.facts import TUNNEL, Member
 from muster.hosts.commands.hosts_file import destination_of, flattened
 from muster.hosts.commands.setting_up import Setup
 from muster.hosts.commands.shell import bind
+from muster.scheduler.commands.volume_status import current_replicas, data_of
 from muster.scheduler.commands.waiting import NotDone, call_with_retry
 from muster_protocol.errors import UsageError
 from muster_protocol.programs.postgres.declaration import belongs_to_database, is_database
@@ -64,6 +65,7 @@ class Replacement:
         self._destination = destination_of(args.new).text.removeprefix("ssh://")
         self._fleet = fleet
         self._context = fleet.context
+        self._args = args
         self._wait_s: float = args.wait
         self._targets: dict[str, int] = {}
 
@@ -83,19 +85,37 @@ class Replacement:
             is_whole = level.protects or level.have >= level.wanted
             self._targets[key] = serving.ALL if is_whole else level.have
         databases = self._databases()
+        self._check(databases)
+        changes += ((self.new, f"take over the server of the database {x}") for x in databases)
+        if self._member is not None:
+            changes.append((self._old, "drain, and leave" if self._is_alive else "forget it"))
+        return changes
+
+    def _check(self, databases: list[str]) -> None:
         if databases and self.setup.plan.withholds_postgres(self.new):
             reason = f"{self.new} has its own PostgreSQL, so it cannot take over {databases[0]}"
             raise NotDone(reason, "repeat this on a terminal and without --yes, which asks you")
+        for name in self._unreplicated() if self._is_alive else ():
+            reason = f"only {self._old} has the volume of {name}"
+            raise NotDone(reason, f"muster move {name} --to HOST, or: muster rm {name}")
         for name, program in self._programs().items():
+            if name in databases and not program.is_wanted:
+                reason = f"the database {name} is stopped, so {self.new} cannot clone it"
+                raise NotDone(reason, f"muster start {name}")
             if self._is_alive and program.is_wanted and program.on == (self._old,):
                 how = (
                     f"stop it, or add {self.new} first with muster hosts setup, and change its --on"
                 )
                 raise NotDone(f"{name} may run only on {self._old}", how)
-        changes += ((self.new, f"take over the server of the database {x}") for x in databases)
-        if self._member is not None:
-            changes.append((self._old, "drain, and leave" if self._is_alive else "forget it"))
-        return changes
+
+    def _unreplicated(self) -> Iterator[str]:
+        """The programs whose volume is only on the old host, and would stay there."""
+        listed = call_with_retry(self._context, self._context.client.programs.list, is_stored=False)
+        for row in data_of(self._context, listed):
+            is_sent = row.node and row.rules.copies  # the drain waits for that
+            has_replica = any(each.node != self._old for each in current_replicas(row))
+            if (row.node or row.home or row.last) == self._old and not (is_sent or has_replica):
+                yield row.name
 
     def _connect(self) -> None:
         """Only hosts that the cluster has lost may be away."""
@@ -104,21 +124,33 @@ class Replacement:
         away = fleet.connect(file, dict.fromkeys([*others, self._destination]))
         if self._destination in away:
             raise away[self._destination]
-        new = fleet.facts[self._destination]
         members = self.setup.plan.members
         for name, entry in file.hosts.items():
             if entry.ssh in away and any(x.name == name and x.is_alive for x in members):
                 raise away[entry.ssh]
-        named = (x for x in members if x.name == self._old and not (new.me and x.id == new.me.id))
-        self._member = next(named, None)
+        new = fleet.facts[self._destination]
+        self._member = self._old_member()
         if self._entry is None and (self._member is not None or not new.cluster):
             raise UsageError(f"{file.path} has no host {self._old}")
+        if self._entry is None or self._member is None:
+            return
+        if self._entry.ssh == self._destination and new.secret and not new.cluster:
+            reason = f"{self._old} is not reinstalled, but its musterd does not answer"
+            raise NotDone(reason, "muster hosts setup starts it. Or purge muster there")
         if self._is_alive:
-            assert self._entry is not None
             if self._entry.ssh == self._destination:
                 raise NotDone(f"{self._old} is still alive", "repeat this once it counts as failed")
             for error in fleet.connect(file, [self._entry.ssh]).values():
                 raise error
+            fleet.refresh(file)  # an earlier command's step may have made it leave meanwhile
+            self._member = self._old_member()
+            if self._member is None:
+                del fleet.facts[self._entry.ssh]
+
+    def _old_member(self) -> Member | None:
+        new = self._fleet.facts[self._destination].me
+        members = (x for x in self.setup.plan.members if not (new and x.id == new.id))
+        return next((x for x in members if x.name == self._old), None)
 
     def _add_new(self) -> None:
         """It gets the settings that the old one had of its own."""
@@ -158,6 +190,8 @@ class Replacement:
         for row in serving.databases(self._context):
             if row.name in self._databases() and not row.sets_passwords:
                 yield self._old, f"URLs of {row.name} may list it: repeat each muster postgres add"
+        for name in self._unreplicated():
+            yield self._old, f"no other host has the volume of {name}"
         if self._member is not None:
             yield self._old, "it keeps the cluster's secret and its data: erase its disks"
 
@@ -167,7 +201,7 @@ class Replacement:
             self._cut_off()
         if self.new == self._old:
             self._remove_dead()
-        setup.carry_out()
+        setup.carry_out(restarts=False)  # no second host may be down
         setup.until_working([self.new])
         fleet.use_cluster(setup.file, (x for x in setup.file.hosts if x in self._staying()))
         self._remove_vote()
@@ -182,9 +216,7 @@ class Replacement:
         if self.new != self._old:
             setup.edit({("hosts", self._old): None})
             setup.store()
-        shells = [fleet.shells[entry.ssh] for entry in setup.file.hosts.values()]
-        answering = [shell for shell in shells if shell.is_open]
-        fleet.each(answering, lambda shell: shell.change(bind('rm -f "$1"', ROUND_FILE)))
+        rounds.Round(self._args, fleet, setup.file).abandon()
         setup.log_in()
         serving.until_reached(self._context, self._targets, wait_s=self._wait_s)
 
@@ -220,7 +252,8 @@ class Replacement:
         self._targets.pop(serving.worker_of(self._old), None)
         self._fleet.report(self._old, "drain")
         shell.change(bind(DRAIN, **values))
-        serving.until_reached(self._context, self._targets, wait_s=self._wait_s)
+        targets = self._targets | {serving.VOTERS: 0}  # it still counts as a candidate
+        serving.until_reached(self._context, targets, wait_s=self._wait_s)
         self._fleet.report(self._old, "leave the cluster")
         shell.change(bind(LEAVE, **values))
         del self._fleet.facts[self._entry.ssh]

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from muster.base.config.paths import SYSTEM_CONFIG
 from muster.control.cli.context import Exit
 from muster.hosts.commands import hosts_file, packages, serving
 from muster.hosts.commands.facts import ROUND_FILE
@@ -42,6 +43,7 @@ cat >"$file.new"
 sync "$file.new"
 mv "$file.new" "$file"
 """
+FORGET: Final = f"rm -f {ROUND_FILE}"
 
 DRAIN: Final = """
 wait=--wait=$wait_s
@@ -54,7 +56,12 @@ finish() {{
     [ -z "$drains" ] || muster undrain --timeout 120 -- "$name" >/dev/null
     [ -z "$pinned" ] || muster start $pinned >/dev/null 2>&1
 }}
-may_stop() {{ muster safe-to-stop --wait "$wait_s"; }}
+may_stop() {{
+    # With a mistake in its settings, the daemon would not start again.
+    CREDENTIALS_DIRECTORY=/run/credentials/musterd.service muster config show {SYSTEM_CONFIG} \\
+        >/dev/null
+    muster safe-to-stop --wait "$wait_s"
+}}
 trap finish EXIT
 [ -z "$pinned" ] || muster stop $pinned
 [ -z "$drains" ] || drain --until-boot
@@ -68,7 +75,7 @@ trap - EXIT
 sleep "$wait_s"  # logind may delay the shutdown, and the turn must not look finished
 """
 
-RESTART: Final = f"""{TURN}
+INSTALL: Final = """
 may_stop
 before=$(systemctl show musterd -p InvocationID)
 [ -z "$package" ] || apt_install --reinstall --allow-downgrades "$package"
@@ -76,10 +83,16 @@ if [ "$(systemctl show musterd -p InvocationID)" = "$before" ]; then
     may_stop
     systemctl restart musterd
 fi
+"""
+"""apt takes another build of the same version for a downgrade. `Supply` refuses a real one."""
+
+RESTART: Final = f"""{TURN}{INSTALL}
 systemctl try-restart muster-keeper
 systemctl try-restart muster-worker
 """
-"""apt takes another build of the same version for a downgrade. `Supply` refuses a real one."""
+
+RESTART_DAEMON: Final = f"drains= pinned=\n{TURN}{INSTALL}"
+"""The host's programs keep running."""
 
 FETCH_UPGRADES: Final = f"""{packages.APT}
 apt_update
@@ -104,7 +117,7 @@ class Round:
     def __init__(self, args: argparse.Namespace, fleet: Fleet, file: HostsFile) -> None:
         self.file = file
         self.record: Record | None = None
-        """That of an interrupted round, until `begin`."""
+        """That of an interrupted round, until `run`."""
         self._fleet = fleet
         self._context = fleet.context
         self._wait_s: float = args.wait
@@ -113,21 +126,27 @@ class Round:
         """Reach all hosts, and let the turn of an interrupted round end."""
         fleet, file = self._fleet, self.file
         away = fleet.connect(file, (entry.ssh for entry in file.hosts.values()))
-        records = (_decoded(each.round) for each in fleet.facts.values())
-        self.record = max(filter(None, records), key=lambda each: each.began, default=None)
+        is_new = _recorded(fleet) is None
         for name, entry in file.hosts.items():
-            if entry.ssh in away and self.record is None:
+            if entry.ssh in away and is_new:
                 away[entry.ssh].hint += f". If it is dead: muster hosts replace {name} NEW"
                 raise away[entry.ssh]
             if entry.ssh in away:
                 fleet.report(name, "waiting for its return")
                 fleet.until_back(file, name)
         facts = fleet.named(file)
-        plan = Plan(file, facts)
         if strangers := [name for name, each in facts.items() if not each.is_set_up]:
             raise NotDone(f"{strangers[0]} is not set up", "muster hosts setup")
-        plan.check()
+        Plan(file, facts).check()
+        for name, each in facts.items() if is_new else ():
+            if not (each.cluster and "musterd" in each.running):
+                raise NotDone(f"musterd is down or disabled on {name}", "muster hosts setup")
         fleet.use_cluster(file, file.hosts)
+        self.resume()
+
+    def resume(self) -> None:
+        """Wait for all that served before an interrupted round."""
+        self.record = _recorded(self._fleet)
         if self.record is not None:
             self._settle(self.record)
 
@@ -161,9 +180,12 @@ class Round:
             name = min(left, key=[row.primary for row in rows].count)
             left.remove(name)
             turn(name)
+            for other, entry in self.file.hosts.items():
+                if not self._fleet.shells[entry.ssh].is_open:  # this one was its jump host
+                    self._fleet.until_back(self.file, other)
             self._settle(record)
             self._fleet.report(name, "everything serves again")
-        self._on_all(bind('rm -f "$1"', ROUND_FILE))
+        self._on_all(FORGET)
 
     def take_turn(self, name: str, script: str, **values: str) -> None:
         """A host that the operator has drained stays so."""
@@ -179,20 +201,31 @@ class Round:
         self._fleet.shells[self.file.hosts[name].ssh].change(bound)
 
     def _settle(self, record: Record) -> None:
-        context = self._context
-        listed = call_with_retry(context, context.client.programs.list, is_stored=False)
-        stopped = {row.name for row in listed.programs if row.program and not row.program.is_wanted}
-        for name in (x for names in record.pinned.values() for x in names if x in stopped):
-            call_with_retry(context, context.client.programs.start, name, is_stored=False)
-        serving.until_reached(context, record.baseline, wait_s=self._wait_s)
+        _start_pinned(self._context, record)
+        serving.until_reached(self._context, record.baseline, wait_s=self._wait_s)
+
+    def abandon(self) -> None:
+        """End an interrupted round, because what it waits for will not return."""
+        if record := _recorded(self._fleet):
+            _start_pinned(self._context, record)
+            self._on_all(FORGET)
 
     def _on_all(self, script: str, data: bytes = b"") -> None:
-        shells = [self._fleet.shells[entry.ssh] for entry in self.file.hosts.values()]
-        self._fleet.each(shells, lambda shell: shell.change(script, data))
+        fleet = self._fleet
+        shells = [fleet.shells[self.file.hosts[name].ssh] for name in fleet.named(self.file)]
+        fleet.each(shells, lambda shell: shell.change(script, data))
 
 
-def _decoded(text: str) -> Record | None:
-    record = msgspec.json.decode(text, type=Record) if text else None
+def _start_pinned(context: Context, record: Record) -> None:
+    listed = call_with_retry(context, context.client.programs.list, is_stored=False)
+    stopped = {row.name for row in listed.programs if row.program and not row.program.is_wanted}
+    for name in (x for names in record.pinned.values() for x in names if x in stopped):
+        call_with_retry(context, context.client.programs.start, name, is_stored=False)
+
+
+def _recorded(fleet: Fleet) -> Record | None:
+    records = (msgspec.json.decode(x.round, type=Record) for x in fleet.facts.values() if x.round)
+    record = max(records, key=lambda each: each.began, default=None)
     return record if record and time.time() - record.began < ROUND_LIFETIME_S else None
 
 
@@ -294,6 +327,13 @@ def upgrade(args: argparse.Namespace, fleet: Fleet) -> int:
 
     fleet.each(list(facts), bring)
     names = [name for name in facts if name in new or facts[name].outdated]
+
+    def install(name: str) -> None:
+        fleet.report(name, "upgrade the daemon")
+        rolling.take_turn(name, RESTART_DAEMON, package=new.pop(name))
+
+    if early := [name for name in names if name in new and facts[name].is_before_0_7]:
+        rolling.run(msgspec.structs.replace(rolling.prepare(early), pinned={}), early, install)
     restart(rolling, fleet, names, new)
     fleet.conclude(f"upgraded: {', '.join(names) or 'all hosts have this package already'}")
     return Exit.OK

@@ -54,7 +54,8 @@ class Setup:
         facts = self._fleet.facts[destination]
         name = self._name_for(destination, facts)
         self.edit({("hosts", name, "ssh"): destination})
-        for key, common in self.file.tables.get("worker", {}).items() if facts.is_set_up else ():
+        worker = {key: [] for key in OPTIONS} | self.file.tables.get("worker", {})
+        for key, common in worker.items() if facts.is_set_up else ():
             own = facts.settings.get(f"worker.{key}")
             if isinstance(own, list) and own != common[: len(own)]:
                 self.edit({("hosts", name, "worker", key): _joined(own, common)})
@@ -101,14 +102,14 @@ class Setup:
         at = self.file.hosts[step.host].ssh
         return f"install {self._supply.choose(self._fleet.shells[at], self._fleet.facts[at])}"
 
-    def carry_out(self) -> None:
+    def carry_out(self, *, restarts: bool = True) -> None:
         """Each stage plans anew, because it needs what the last one has made, such as keys."""
         self.store()
         fleet = self._fleet
         for stage in Stage:
             steps = [step for step in self.plan.steps() if step.stage is stage]
             names = list(dict.fromkeys(step.host for step in steps))
-            if not steps:
+            if not steps or (stage is Stage.RESTART and not restarts):
                 continue
             if stage is Stage.INIT:
                 self._found(steps[0])
@@ -116,7 +117,9 @@ class Setup:
                 self._join(steps)
             elif stage is Stage.RESTART:
                 fleet.use_cluster(self.file, self.plan.sponsors)
-                rounds.restart(rounds.Round(self._args, fleet, self.file), fleet, names, {})
+                rolling = rounds.Round(self._args, fleet, self.file)
+                rolling.resume()
+                rounds.restart(rolling, fleet, names, {})
             else:
                 of_hosts = [[step for step in steps if step.host == name] for name in names]
                 fleet.each(of_hosts, self._take_all)

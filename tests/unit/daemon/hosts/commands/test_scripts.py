@@ -1,0 +1,60 @@
+"""The hosts' scripts run on this machine's own shell, among stand-ins for a host's programs."""
+
+import os
+import subprocess
+
+import pytest
+
+from muster.hosts.commands import facts, packages, rounds
+from muster.hosts.commands.shell import bind
+
+
+@pytest.fixture
+def run(tmp_path):
+    """Returns the script's exit code, its output, and the calls of the stand-ins."""
+
+    def run(script, **programs):
+        for name, body in programs.items():
+            (tmp_path / name).write_text(f'#!/bin/sh\necho {name} "$*" >>{tmp_path}/calls\n{body}')
+            (tmp_path / name).chmod(0o755)
+        environ = {"PATH": f"{tmp_path}:{os.environ['PATH']}"}
+        done = subprocess.run(["sh", "-euc", script], env=environ, input=b"x", capture_output=True)
+        return done.returncode, done.stdout.decode(), (tmp_path / "calls").read_text()
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("running", "other", "is_needed"),
+    [
+        ("6.1.0-9-amd64", "6.1.0-25-amd64", True),
+        ("6.1.0-25-amd64", "6.1.0-9-amd64", False),
+        ("6.8.0-45-generic", "6.8.0-47-generic", True),
+        ("6.12.43+deb13-amd64", "6.12.48+deb13-amd64", True),
+        ("6.12.43+deb13-cloud-amd64", "6.12.48+deb13-amd64", False),
+        ("6.12.43+deb13-amd64", "6.12.48+deb13-cloud-amd64", False),
+    ],
+)
+def test_only_a_newer_kernel_of_the_same_flavour_needs_a_reboot(run, running, other, is_needed):
+    functions = facts.PROBE.partition("say hostname")[0]
+    ls = f'[ "$1" = /boot ] && printf "vmlinuz-%s\\n" {running} {other}'
+    _, output, _ = run(f"{functions}needs_reboot", uname=f"echo {running}", ls=ls)
+    assert bool(output) == is_needed
+
+
+@pytest.mark.parametrize("turn", [rounds.REBOOT, rounds.RESTART], ids=["reboot", "restart"])
+def test_a_host_with_a_mistake_in_its_settings_is_not_stopped(run, turn):
+    values = {"name": "a", "drains": "yes", "pinned": "wiki", "upgrades": "", "package": ""}
+    script = bind(turn, wait_s=0, **values)
+    programs = {"dpkg": "", "dpkg-query": "", "systemctl": "", "muster": '[ "$1" != config ]'}
+    code, _, calls = run(script, **programs)
+    assert code
+    assert "systemctl" not in calls
+    assert calls.endswith("muster undrain --timeout 120 -- a\nmuster start wiki\n")
+
+
+def test_an_upload_that_fills_the_disk_is_removed(run, tmp_path):
+    script = bind(packages.UPLOAD, file=tmp_path / "muster.deb", digest="")
+    code, _, _ = run(script, mkdir="", find="", cat="echo half; exit 1")
+    assert code
+    assert not list(tmp_path.glob("muster.deb*"))
