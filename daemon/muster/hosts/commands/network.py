@@ -87,7 +87,8 @@ def _shared_network(facts: Mapping[str, Facts]) -> str:
     found = sorted(str(each) for each in shared if each.version == 4) or sorted(map(str, shared))
     if len(found) != 1:
         what = f"the networks {' and '.join(found)}" if found else "no private network"
-        raise NotDone(f"the hosts share {what}", "add --network CIDR, or --network wireguard")
+        how = "give muster hosts setup --network CIDR, or --network wireguard"
+        raise NotDone(f"the hosts share {what}", how)
     return found[0]
 
 

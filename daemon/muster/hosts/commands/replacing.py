@@ -46,7 +46,7 @@ def replace(args: argparse.Namespace, fleet: Fleet) -> int:
         return Exit.FAILED
     replacement.carry_out()
     new = replacement.new
-    fleet.conclude(f"{new} has replaced {args.old}, and all data has its replicas again")
+    fleet.conclude(f"{new} has replaced {args.old}, and all services have their replicas again")
     return Exit.OK
 
 
