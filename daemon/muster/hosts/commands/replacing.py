@@ -159,11 +159,7 @@ class Replacement:
         known = (name for name, x in setup.file.hosts.items() if x.ssh == self._destination)
         takes_name = self._entry is not None and facts.hostname == old and not self._is_alive
         self.new = next(known, old if takes_name else "")
-        if (
-            not self._is_alive
-            and self._entry is not None
-            and (self.new != old or not facts.is_set_up)
-        ):
+        if self._entry is not None and not (self._is_alive or self._keeps_address(self._entry)):
             setup.edit({("hosts", old, key): None for key in ("address", "endpoint")})
         if self.new == old:
             setup.edit({("hosts", old, "ssh"): self._destination})
@@ -172,6 +168,13 @@ class Replacement:
             table = setup.file.tables["hosts"].get(old, {})
             own = flattened({name: each for name, each in table.items() if name in SECTIONS})
             setup.edit({("hosts", self.new, *key.split(".", 1)): x for key, x in own.items()})
+
+    def _keeps_address(self, entry: hosts_file.Entry) -> bool:
+        """A reinstalled host does, because the operator may have chosen it, or its endpoint."""
+        facts = self._fleet.facts[self._destination]
+        if entry.ssh != self._destination or not entry.address:
+            return False
+        return not network.why_wrong_address(self.setup.file.network, entry, facts)
 
     def _programs(self) -> dict[str, Program]:
         context = self._context
