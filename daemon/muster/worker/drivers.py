@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import abc
 import contextlib
+import math
 import socket
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -319,7 +320,8 @@ class AddressDriver(WorkloadDriver[workloads.Address]):
             addresses = host.runner.held_addresses
             handover = Handover(instance, addresses, host.clock, host.handover_flag, uid)
             with running.lingering:
-                await handover.run(url, log.note)
+                ask = partial(why_unreachable, url, host.clock, within_s=math.inf)
+                await handover.run(ask, log.note)
         return status
 
 

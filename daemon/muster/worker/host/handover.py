@@ -13,16 +13,14 @@ from __future__ import annotations
 
 import contextlib
 import ipaddress
-import math
 import sys
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterator
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
 from muster.base.world import Clock
-from muster.worker.health import why_unreachable
 from muster.worker.host.held_addresses import HeldAddresses
 from muster.worker.instances import CannotStart, OrderedInstance
 from muster_protocol.programs.fronts import LAST_REQUESTS_TIMEOUT_S, REQUESTS_TIMEOUT_S
@@ -51,9 +49,11 @@ class Handover(msgspec.Struct, eq=False):
     flag: Path
     uid: int
 
-    async def run(self, health_url: str, note: Callable[[str], object]) -> None:
-        """Returns when the instance may end."""
-        if self._connections() and await self._hangs(health_url):
+    async def run(
+        self, ask: Callable[[], Awaitable[object]], note: Callable[[str], object]
+    ) -> None:
+        """Returns when the instance may end. `ask` returns when the front has replied."""
+        if self._connections() and await self._hangs(ask):
             return
         try:
             with self._flagged():
@@ -66,9 +66,9 @@ class Handover(msgspec.Struct, eq=False):
         except (CannotStart, OSError) as error:
             note(f"its move may break requests: {error}")
 
-    async def _hangs(self, health_url: str) -> bool:
+    async def _hangs(self, ask: Callable[[], Awaitable[object]]) -> bool:
         with self.clock.move_on_after(REPLY_TIMEOUT_S) as waiting:
-            await why_unreachable(health_url, self.clock, within_s=math.inf)
+            await ask()
         return waiting.cancelled_caught
 
     @contextlib.contextmanager
