@@ -1,0 +1,45 @@
+"""What other commands do with the record of an interrupted round."""
+
+import time
+from argparse import Namespace
+from pathlib import Path
+from unittest.mock import MagicMock
+
+import msgspec
+import pytest
+
+from muster.hosts.commands import hosts_file, rounds, serving
+from muster.hosts.commands.facts import Facts
+from muster.hosts.commands.plan import Stage, Step
+from muster.hosts.commands.setting_up import Setup
+
+ARGS = Namespace(wait=1, package=None)
+FILE = hosts_file.parse(Path("hosts.toml"), '[hosts.a]\nssh = "a"')
+
+
+@pytest.fixture
+def fleet(monkeypatch):
+    """The round has stopped `wiki`."""
+    record = rounds.Record(
+        began=time.time(), baseline={"standbys": 2}, pinned={"a": ["wiki"]}, boots={}
+    )
+    fleet = MagicMock(facts={"a": Facts(hostname="a", round=msgspec.json.encode(record).decode())})
+    wiki = Namespace(name="wiki", program=Namespace(is_wanted=False))
+    fleet.context.client.programs.list.return_value.programs = [wiki]
+    monkeypatch.setattr(rounds, "call_with_retry", lambda _, call, *args, **__: call(*args))
+    return fleet
+
+
+def test_an_abandoned_round_leaves_no_program_stopped(fleet):
+    rounds.Round(ARGS, fleet, FILE).abandon()
+    fleet.context.client.programs.start.assert_called_once_with("wiki")
+
+
+def test_a_repeated_setup_restarts_no_host_until_all_serves_as_before(fleet, monkeypatch):
+    events = []
+    plan = Namespace(sponsors=["a"], steps=lambda: [Step("a", Stage.RESTART, "")])
+    monkeypatch.setattr(Setup, "plan", plan)
+    monkeypatch.setattr(serving, "until_reached", lambda _, targets, **__: events.append(targets))
+    monkeypatch.setattr(rounds, "restart", lambda *_: events.append("restart"))
+    Setup(ARGS, fleet, FILE).carry_out()
+    assert events == [{"standbys": 2}, "restart"]
