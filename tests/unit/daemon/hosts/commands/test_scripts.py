@@ -1,6 +1,7 @@
 """The hosts' scripts run on this machine's own shell, among stand-ins for a host's programs."""
 
 import os
+import re
 import subprocess
 
 import pytest
@@ -35,11 +36,12 @@ def run(tmp_path):
         ("6.12.43+deb13-amd64", "6.12.48+deb13-cloud-amd64", False),
     ],
 )
-def test_only_a_newer_kernel_of_the_same_flavour_needs_a_reboot(run, running, other, is_needed):
-    functions = facts.PROBE.partition("say hostname")[0]
-    ls = f'[ "$1" = /boot ] && printf "vmlinuz-%s\\n" {running} {other}'
-    _, output, _ = run(f"{functions}needs_reboot", uname=f"echo {running}", ls=ls)
-    assert bool(output) == is_needed
+def test_only_a_newer_kernel_of_its_flavour_needs_a_boot(run, tmp_path, running, other, is_needed):
+    for release in (running, other):
+        (tmp_path / f"vmlinuz-{release}").touch()
+    functions = re.sub(r"/(boot|run)\b", str(tmp_path), facts.PROBE.partition("say hostname")[0])
+    _, output, _ = run(f"{functions}needs_reboot", uname=f"echo {running}")
+    assert bool(output.strip()) == is_needed
 
 
 @pytest.mark.parametrize("turn", [rounds.REBOOT, rounds.RESTART], ids=["reboot", "restart"])
