@@ -114,6 +114,19 @@ def test_an_upgrade_costs_no_request(shared_lab, laptop):
     assert "which is newer than" in laptop.run(older, code=1)
 
 
+def test_a_daemon_that_does_not_start_ends_an_upgrade_which_can_be_repeated(laptop):
+    _, b, _ = laptop.servers
+    before = protection(laptop)
+    upgrade = f"muster hosts upgrade {laptop.package(packages.current(2))} --yes"
+    b.write("/run/systemd/system/musterd.service.d/broken.conf", "[Service]\nExecStartPre=false\n")
+    b.run("systemctl daemon-reload; touch /var/lib/dpkg/info/muster.md5sums")  # it is outdated
+    assert "b: " in laptop.run(upgrade, code=1).splitlines()[-2]
+    b.run("rm -r /run/systemd/system/musterd.service.d; systemctl daemon-reload")
+    b.run("systemctl stop musterd")
+    assert "b: start the daemon" in laptop.run(upgrade)
+    assert protection(laptop) == before
+
+
 def test_a_round_goes_on_after_the_reboot_of_a_jump_host(laptop):
     config = f"Host b\nProxyJump a\nHostName {laptop.servers[1].address}\nHostKeyAlias b\n"
     laptop.host.write("/root/.ssh/config", config)

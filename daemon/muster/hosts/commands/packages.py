@@ -29,6 +29,8 @@ export DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1
 apt_get() { apt-get -qy -o DPkg::Lock::Timeout=600 -o Dpkg::Options::=--force-confold "$@"; }
 apt_install() { apt_get install --no-install-recommends --no-remove "$@"; }
 apt_update() {
+    # A power cut may have interrupted dpkg. If that only runs, apt waits for its lock below.
+    [ -z "$(ls /var/lib/dpkg/updates)" ] || dpkg --configure --pending --force-confold || true
     # Its lock has no timeout. A source that stays broken matters only if a package is missing.
     for delay_s in 5 15 0; do apt_get update && break; sleep $delay_s; done
 }
@@ -133,7 +135,7 @@ class Supply:
         return f"muster {__version__} from its apt source, or else build it there"
 
     def bring(self, shell: Shell, facts: Facts) -> Package:
-        """Errors: as `Shell`, also if the host has a newer release."""
+        """Errors: as `Shell`, also if the host runs a newer release."""
         if self._given is not None:
             path = _upload(shell, self._file_for(shell, facts).read_bytes(), ".deb")
         else:
@@ -143,7 +145,8 @@ class Supply:
             if not _has(shell, path):
                 version = source.debian_version(__version__)
                 shell.change(bind(BUILD, version=version, archive=archive, package=path))
-        digest = shell.run(bind(VERIFY, package=path, installed=facts.version))
+        working = facts.version if facts.cluster else ""  # else the older one may be the remedy
+        digest = shell.run(bind(VERIFY, package=path, installed=working))
         return Package(path, digest.partition(" ")[0])
 
     @functools.cached_property

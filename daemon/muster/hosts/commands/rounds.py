@@ -37,6 +37,8 @@ ROUND_LIFETIME_S: Final = 86_400.0
 
 VOTERS_MIN: Final = 3
 
+DOWN: Final = "its daemon is down or disabled, so it gets the package first, and is started"
+
 RECORD: Final = """
 mkdir -p "${file%/*}"
 cat >"$file.new"
@@ -51,11 +53,15 @@ dpkg --compare-versions "$(dpkg-query -W -f '${Version}' muster)" ge 0.7~ || wai
 drain() { muster drain $wait "$@" -- "$name"; }
 """
 
-TURN: Final = f"""{packages.APT}{DRAIN}
-finish() {{
+FINISH: Final = """
+finish() {
+    systemctl is-active --quiet musterd || return 0  # a repeated command revives it
     [ -z "$drains" ] || muster undrain --timeout 120 -- "$name" >/dev/null
     [ -z "$pinned" ] || muster start $pinned >/dev/null 2>&1
-}}
+}
+"""
+
+TURN: Final = f"""{packages.APT}{DRAIN}{FINISH}
 may_stop() {{
     # With a mistake in its settings, the daemon would not start again.
     CREDENTIALS_DIRECTORY=/run/credentials/musterd.service muster config show {SYSTEM_CONFIG} \\
@@ -94,6 +100,15 @@ systemctl try-restart muster-worker
 RESTART_DAEMON: Final = f"drains= pinned=\n{TURN}{INSTALL}"
 """The host's programs keep running."""
 
+REVIVE: Final = f"""{packages.APT}{FINISH}
+[ -z "$package" ] || apt_install --reinstall --allow-downgrades "$package"
+systemctl reset-failed musterd
+systemctl enable musterd
+systemctl restart musterd
+finish
+"""
+"""For a daemon that is down, as after a release that does not start. It cannot drain its host."""
+
 FETCH_UPGRADES: Final = f"""{packages.APT}
 apt_update
 apt_get upgrade --with-new-pkgs --download-only
@@ -122,8 +137,9 @@ class Round:
         self._context = fleet.context
         self._wait_s: float = args.wait
 
-    def connect(self) -> None:
-        """Reach all hosts, and let the turn of an interrupted round end."""
+    def connect(self) -> list[str]:
+        """Reach all hosts, and let the turn of an interrupted round end. Returns those whose daemon
+        is down."""
         fleet, file = self._fleet, self.file
         away = fleet.connect(file, (entry.ssh for entry in file.hosts.values()))
         is_new = _recorded(fleet) is None
@@ -138,11 +154,10 @@ class Round:
         if strangers := [name for name, each in facts.items() if not each.is_set_up]:
             raise NotDone(f"{strangers[0]} is not set up", "muster hosts setup")
         Plan(file, facts).check()
-        for name, each in facts.items() if is_new else ():
-            if not (each.cluster and "musterd" in each.running):
-                raise NotDone(f"musterd is down or disabled on {name}", "muster hosts setup")
+        down = [name for name, x in facts.items() if not (x.cluster and "musterd" in x.running)]
         fleet.use_cluster(file, file.hosts)
-        self.resume()
+        self.record = _recorded(fleet)
+        return down
 
     def resume(self) -> None:
         """Wait for all that served before an interrupted round."""
@@ -189,12 +204,12 @@ class Round:
 
     def take_turn(self, name: str, script: str, **values: str) -> None:
         """A host that the operator has drained stays so."""
-        assert self.record is not None
+        record = self.record or Record(began=0.0, baseline={}, pinned={}, boots={})
         bound = bind(
             script,
             name=name,
-            drains="yes" if self.record.baseline.get(serving.worker_of(name)) else "",
-            pinned=" ".join(self.record.pinned.get(name, ())),
+            drains="yes" if record.baseline.get(serving.worker_of(name)) else "",
+            pinned=" ".join(record.pinned.get(name, ())),
             wait_s=round(self._wait_s),
             **values,
         )
@@ -268,7 +283,9 @@ def reboot(args: argparse.Namespace, fleet: Fleet) -> int:
     file = hosts_file.read(Path(args.file))
     names = _chosen(file, args.names)
     rolling = Round(args, fleet, file)
-    rolling.connect()
+    if (down := rolling.connect()) and rolling.record is None:
+        raise NotDone(f"musterd is down or disabled on {down[0]}", "muster hosts setup")
+    rolling.resume()
     shells = {name: fleet.shells[file.hosts[name].ssh] for name in names}
     facts = fleet.named(file)
     earlier = rolling.record.boots if rolling.record else {}
@@ -307,13 +324,15 @@ def upgrade(args: argparse.Namespace, fleet: Fleet) -> int:
     file = hosts_file.read(Path(args.file))
     supply = packages.Supply(args.package)
     rolling = Round(args, fleet, file)
-    rolling.connect()
+    down = rolling.connect()
+    if not down:
+        rolling.resume()
     facts = fleet.named(file)
     shells = {name: fleet.shells[entry.ssh] for name, entry in file.hosts.items()}
     sources = {name: supply.choose(shells[name], facts[name]) for name in facts}
     fleet.show(
         ((x, f"drain, and replace {facts[x].version} by {what}") for x, what in sources.items()),
-        notices_of(rolling.prepare(list(facts))),
+        [*((name, DOWN) for name in down), *notices_of(rolling.prepare(list(facts)))],
     )
     if not fleet.is_confirmed():
         return Exit.FAILED
@@ -326,6 +345,15 @@ def upgrade(args: argparse.Namespace, fleet: Fleet) -> int:
             new[name] = package.path
 
     fleet.each(list(facts), bring)
+    for name in down:
+        fleet.report(name, "start the daemon")
+        rolling.take_turn(name, REVIVE, package=new.pop(name, ""))
+    if down:
+        fleet.refresh(file)
+        facts = fleet.named(file)
+        rolling.resume()
+        awake = {serving.daemon_of(name): 1 for name in down} | {serving.VOTERS: serving.ALL}
+        serving.until_reached(fleet.context, awake, wait_s=args.wait)
     names = [name for name in facts if name in new or facts[name].outdated]
 
     def install(name: str) -> None:

@@ -40,6 +40,10 @@ class Level(NamedTuple):
     protects: bool = False
 
 
+def daemon_of(host: str) -> str:
+    return f"the daemon of {host}"
+
+
 def worker_of(host: str) -> str:
     return f"the worker of {host}"
 
@@ -54,7 +58,7 @@ def levels(context: Context) -> dict[str, Level]:
     voters = min(client.admin.raft().voters_wanted, odd)
     found = {VOTERS: Level(client.status().voters_reachable, voters, protects=True)}
     for each in members:
-        found[f"the daemon of {each.name}"] = Level(each.state == "alive", 1)
+        found[daemon_of(each.name)] = Level(each.state == "alive", 1)
         found[worker_of(each.name)] = Level(each.name in hosts, 1)
     found |= _of_programs(listed, hosts)
     found |= _of_volumes(context, listed, hosts)
