@@ -179,12 +179,15 @@ def test_wireguard_connects_the_hosts_also_through_ufw(laptop):
     servers = a, b, c, d = laptop.rent("abcd")
     a.run("ufw allow 22/tcp; ufw --force enable")
     package = laptop.package(packages.current())
-    laptop.run(f"muster hosts setup a b c --network wireguard {package} --yes")
+    laptop.run(f"muster hosts setup a b c --network wireguard --allow-data /srv {package} --yes")
     addresses = [each["address"] for each in a.json("muster members")["members"]]
     assert sorted(addresses) == [f"10.74.0.{number}:7411" for number in (1, 2, 3)]
 
     laptop.run("muster hosts reboot a --yes")
-    laptop.interrupt(f"muster hosts replace b d {package} --yes", "b: leave the cluster")
+    laptop.run("muster run --name wiki --data /srv/wiki --data-replicas 2 --prefer a -- sleep 1d")
+    replace = f"muster hosts replace b d {package} --wait 3m --yes"  # a drain keeps replicas longer
+    laptop.interrupt(replace, "b: leave the cluster")
+    assert "has no host x" in laptop.run("muster hosts replace x d --yes", code=2)
     assert "b has left the cluster" in laptop.run("muster hosts setup b --yes", code=1)
     assert {members for _, members in clusters_of([a, c, d])} == {3}
     assert re.findall(r"\.(\d)/32", a.read("/etc/wireguard/wg-muster.conf")) == ["3", "4"]

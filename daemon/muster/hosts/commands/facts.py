@@ -50,6 +50,7 @@ needs_reboot() {
     ls /run/reboot-required || ls /boot | grep -Ex "vmlinuz-$release$flavour" |
         sort -V | tail -n 1 | grep -vxF "vmlinuz-$(uname -r)"
 }
+old_libraries() { grep -ls ' /usr/lib/.*\.so[.0-9]* (deleted)$' /proc/[0-9]*/maps; }
 running() {
     for unit in musterd muster-worker wg-quick@$tunnel; do
         systemctl is-active --quiet $unit && systemctl is-enabled --quiet $unit && echo $unit
@@ -85,6 +86,7 @@ say whoami runuser -u "$login" -- env -i muster whoami --json
 say running running
 say outdated outdated
 say needs_reboot needs_reboot
+say old_libraries old_libraries
 say round cat "$round"
 number=0
 for file; do say "file$((number += 1))" sh -c 'sha256sum <"$0"' "$file"; done
@@ -215,7 +217,7 @@ def _facts(said: Mapping[str, str], host: str, paths: list[str]) -> Facts:
         is_admin=said["login"] == "root" or "admin" in parsed("whoami").get("grants", ()),
         running=tuple(said["running"].split()),
         outdated=tuple(said["outdated"].split()),
-        needs_reboot=bool(said["needs_reboot"]),
+        needs_reboot=bool(said["needs_reboot"] or said["old_libraries"]),
         files={path: said[f"file{at}"].partition(" ")[0] for at, path in enumerate(paths, start=1)},
     )
 

@@ -96,6 +96,8 @@ class Fleet:
                 reached.append(destination)
             except Away as error:
                 away[destination] = error
+                if name := names.get(destination):
+                    error.hint += f". If it is dead or reinstalled: muster hosts replace {name} NEW"
             except Busy as error:
                 if error.holder == self._holder:
                     reason = f"{shell.name} is the same machine as an earlier host"

@@ -54,7 +54,9 @@ def _arguments(parser: Parser) -> None:
     reboot = verbs.add("reboot", "drain and reboot one host after another")
     reboot.add_argument("names", nargs="*", metavar="NAME", help="only these hosts")
     reboot.add_argument(
-        "--if-needed", action="store_true", help="only hosts with a new kernel or other updates"
+        "--if-needed",
+        action="store_true",
+        help="only hosts with a new kernel, new libraries or pending updates",
     )
     reboot.add_argument(
         "--apt-upgrade", action="store_true", help="upgrade each host's packages before its reboot"
@@ -95,7 +97,12 @@ def _run(args: argparse.Namespace, context: Context) -> int:
         "replace": replacing.replace,
     }
     with Fleet(context, args) as fleet:
-        return verbs[args.verb](args, fleet)
+        try:
+            return verbs[args.verb](args, fleet)
+        except KeyboardInterrupt:
+            what = "a step that a host has begun goes on, even a reboot"
+            context.terminal.note(f"{what}: repeat this command to finish the rest")
+            raise
 
 
 HOSTS = Command(_run, EXAMPLES, _arguments, asks_daemon=False)

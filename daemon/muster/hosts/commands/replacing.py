@@ -46,7 +46,8 @@ def replace(args: argparse.Namespace, fleet: Fleet) -> int:
         return Exit.FAILED
     replacement.carry_out()
     new = replacement.new
-    fleet.conclude(f"{new} has replaced {args.old}, and all services have their replicas again")
+    what = f"{new} is back" if new == args.old else f"{args.old} is gone, {new} is a member"
+    fleet.conclude(f"{what}, and all services have their replicas again")
     return Exit.OK
 
 
@@ -87,7 +88,9 @@ class Replacement:
         databases = self._databases()
         self._check(databases)
         changes += ((self.new, f"take over the server of the database {x}") for x in databases)
-        if self._member is not None:
+        if self._member is not None and self.new == self._old:
+            changes.insert(0, (self._old, "forget the member that it was before"))
+        elif self._member is not None:
             changes.append((self._old, "drain, and leave" if self._is_alive else "forget it"))
         return changes
 
@@ -130,7 +133,8 @@ class Replacement:
                 raise away[entry.ssh]
         new = fleet.facts[self._destination]
         self._member = self._old_member()
-        if self._entry is None and (self._member is not None or not new.cluster):
+        is_done = self._member is None and new.cluster and self._old in new.departed
+        if self._entry is None and not is_done:
             raise UsageError(f"{file.path} has no host {self._old}")
         if self._entry is None or self._member is None:
             return
@@ -195,7 +199,7 @@ class Replacement:
                 yield self._old, f"URLs of {row.name} may list it: repeat each muster postgres add"
         for name in self._unreplicated():
             yield self._old, f"no other host has the volume of {name}"
-        if self._member is not None:
+        if self._member is not None and self.new != self._old:
             yield self._old, "it keeps the cluster's secret and its data: erase its disks"
 
     def carry_out(self) -> None:
@@ -255,11 +259,22 @@ class Replacement:
         self._targets.pop(serving.worker_of(self._old), None)
         self._fleet.report(self._old, "drain")
         shell.change(bind(DRAIN, **values))
+        self._move_replicas()
         targets = self._targets | {serving.VOTERS: 0}  # it still counts as a candidate
         serving.until_reached(self._context, targets, wait_s=self._wait_s)
         self._fleet.report(self._old, "leave the cluster")
         shell.change(bind(LEAVE, **values))
         del self._fleet.facts[self._entry.ssh]
+
+    def _move_replicas(self) -> None:
+        """A drained host keeps its replicas for ten minutes, unless somebody needs a snapshot."""
+        listed = call_with_retry(self._context, self._context.client.programs.list, is_stored=False)
+        running = {row.name for row in serving.services(listed)}
+        for row in data_of(self._context, listed):
+            is_sent = row.name in running and row.node and not row.is_over_limit
+            if is_sent and row.rules.copies and any(x.node == self._old for x in row.hosts):
+                what = f"pass on its replica of {row.name}"
+                self._muster(self._old, what, "data", "sync", row.name)
 
     def _cut_off(self) -> None:
         """Remove the old address from the other hosts' ufw and WireGuard."""

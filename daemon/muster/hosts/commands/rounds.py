@@ -145,7 +145,6 @@ class Round:
         is_new = _recorded(fleet) is None
         for name, entry in file.hosts.items():
             if entry.ssh in away and is_new:
-                away[entry.ssh].hint += f". If it is dead: muster hosts replace {name} NEW"
                 raise away[entry.ssh]
             if entry.ssh in away:
                 fleet.report(name, "waiting for its return")
@@ -182,18 +181,19 @@ class Round:
             boots={name: facts[name].boot for name in names if reboots},
         )
 
-    def run(self, record: Record, names: list[str], turn: Callable[[str], None]) -> None:
+    def in_order(self, names: list[str]) -> list[str]:
         """Each switchover costs a database some seconds, so its primary comes last."""
+        context = self._context
+        rows = call_with_retry(context, lambda _: serving.databases(context), is_stored=False)
+        return sorted(names, key=[row.primary for row in rows].count)
+
+    def run(self, record: Record, names: list[str], turn: Callable[[str], None]) -> None:
         if names:
             self._on_all(bind(RECORD, file=ROUND_FILE), msgspec.json.encode(record))
         self.record = record
         left = list(names)
         while left:
-            rows = call_with_retry(
-                self._context, lambda _: serving.databases(self._context), is_stored=False
-            )
-            name = min(left, key=[row.primary for row in rows].count)
-            left.remove(name)
+            name, *left = self.in_order(left)
             turn(name)
             for other, entry in self.file.hosts.items():
                 if not self._fleet.shells[entry.ssh].is_open:  # this one was its jump host
@@ -302,7 +302,7 @@ def reboot(args: argparse.Namespace, fleet: Fleet) -> int:
     record.boots.update(done)
     what = f"drain, {'upgrade its packages, ' if args.apt_upgrade else ''}and reboot"
     skipped = [(name, "an interrupted command has rebooted it") for name in done]
-    fleet.show(((name, what) for name in names), [*skipped, *notices_of(record)])
+    fleet.show(((name, what) for name in rolling.in_order(names)), [*skipped, *notices_of(record)])
     if names and not fleet.is_confirmed():
         return Exit.FAILED
 
@@ -331,7 +331,10 @@ def upgrade(args: argparse.Namespace, fleet: Fleet) -> int:
     shells = {name: fleet.shells[entry.ssh] for name, entry in file.hosts.items()}
     sources = {name: supply.choose(shells[name], facts[name]) for name in facts}
     fleet.show(
-        ((x, f"drain, and replace {facts[x].version} by {what}") for x, what in sources.items()),
+        (
+            (name, f"drain, and replace {facts[name].version} by {sources[name]}")
+            for name in rolling.in_order(list(facts))
+        ),
         [*((name, DOWN) for name in down), *notices_of(rolling.prepare(list(facts)))],
     )
     if not fleet.is_confirmed():

@@ -241,6 +241,8 @@ def check(args: argparse.Namespace, fleet: Fleet) -> int:
     fleet.show(drift, plan.notices())
     if not drift:
         fleet.conclude(f"all hosts are as {file.path} says")
+    elif away:
+        fleet.conclude(next(iter(away.values())).hint)
     elif plan.steps():
         fleet.conclude("muster hosts setup makes these changes")
     return Exit.FAILED if drift else Exit.OK

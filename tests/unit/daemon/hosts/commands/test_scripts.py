@@ -51,7 +51,7 @@ def test_a_host_with_a_mistake_in_its_settings_is_not_stopped(run, turn):
     programs = {"dpkg": "", "dpkg-query": "", "systemctl": "", "muster": '[ "$1" != config ]'}
     code, _, calls = run(script, **programs)
     assert code
-    assert "systemctl" not in calls
+    assert not re.search("systemctl .*(restart|reboot)", calls)
     assert calls.endswith("muster undrain --timeout 120 -- a\nmuster start wiki\n")
 
 
