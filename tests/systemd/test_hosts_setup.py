@@ -185,8 +185,11 @@ def test_wireguard_connects_the_hosts_also_through_ufw(laptop):
 
     laptop.run("muster hosts reboot a --yes")
     laptop.run("muster run --name wiki --data /srv/wiki --data-replicas 2 --prefer a -- sleep 1d")
+    laptop.run("muster run --name notes --data /srv/notes --prefer a,b -- sleep 1d")
     replace = f"muster hosts replace b d {package} --wait 3m --yes"  # a drain keeps replicas longer
     laptop.interrupt(replace, "b: leave the cluster")
+    volumes = a.json("muster data")["programs"]
+    assert {x["name"]: len(x["hosts"]) for x in volumes} == {"notes": 2, "wiki": 3}
     assert "has no host x" in laptop.run("muster hosts replace x d --yes", code=2)
     assert "b has left the cluster" in laptop.run("muster hosts setup b --yes", code=1)
     assert {members for _, members in clusters_of([a, c, d])} == {3}

@@ -593,6 +593,7 @@ class Replicas:
             self._sync_requests[name] = max(self._sync_requests.get(name, 0), asked) + 1
             if receivers := self._receivers.get((name, "0")):
                 receivers.is_urgent = True
+                receivers.chosen = -math.inf  # or a drained host could take the snapshot first
             if verify:
                 self._verify = {key: at for key, at in self._verify.items() if key[0] != name}
                 self._verify[name, entry.revision] = self._sync_requests[name]

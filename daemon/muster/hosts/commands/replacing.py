@@ -252,29 +252,31 @@ class Replacement:
             self._fleet.refresh(self.setup.file)
 
     def _retire(self) -> None:
-        """It leaves only when the other hosts have all replicas."""
+        """It leaves only when another host has a replica of each volume."""
         assert self._entry is not None
         shell = self._fleet.shells[self._entry.ssh]
         values = {"name": self._old, "wait_s": round(self._wait_s)}
         self._targets.pop(serving.worker_of(self._old), None)
         self._fleet.report(self._old, "drain")
         shell.change(bind(DRAIN, **values))
-        self._move_replicas()
         targets = self._targets | {serving.VOTERS: 0}  # it still counts as a candidate
+        targets |= {serving.replicas_of(name): 1 for name in self._move_replicas()}
         serving.until_reached(self._context, targets, wait_s=self._wait_s)
         self._fleet.report(self._old, "leave the cluster")
         shell.change(bind(LEAVE, **values))
         del self._fleet.facts[self._entry.ssh]
 
-    def _move_replicas(self) -> None:
-        """A drained host keeps its replicas for ten minutes, unless somebody needs a snapshot."""
+    def _move_replicas(self) -> Iterator[str]:
+        """Yields the programs with volumes. A drained host keeps its replicas until it leaves,
+        unless one is the only one, and somebody needs a snapshot."""
         listed = call_with_retry(self._context, self._context.client.programs.list, is_stored=False)
         running = {row.name for row in serving.services(listed)}
         for row in data_of(self._context, listed):
             is_sent = row.name in running and row.node and not row.is_over_limit
-            if is_sent and row.rules.copies and any(x.node == self._old for x in row.hosts):
+            if is_sent and [each.node for each in current_replicas(row)] == [self._old]:
                 what = f"pass on its replica of {row.name}"
                 self._muster(self._old, what, "data", "sync", row.name)
+            yield row.name
 
     def _cut_off(self) -> None:
         """Remove the old address from the other hosts' ufw and WireGuard."""

@@ -48,6 +48,10 @@ def worker_of(host: str) -> str:
     return f"the worker of {host}"
 
 
+def replicas_of(program: str) -> str:
+    return f"replicas of the volume of {program}"
+
+
 def levels(context: Context) -> dict[str, Level]:
     """Each key names what it counts. Errors: as `Client.call`."""
     client = context.client
@@ -115,7 +119,7 @@ def _of_volumes(
         have = sum(each.node in hosts for each in current_replicas(volume))
         wanted = min(volume.rules.copies, len(_eligible(row, hosts)) - 1)
         can_run = not any(each.is_refused for each in row.copies)
-        yield f"replicas of the volume of {row.name}", Level(have, wanted, protects=can_run)
+        yield replicas_of(row.name), Level(have, wanted, protects=can_run)
 
 
 def missing(targets: Mapping[str, int], present: Mapping[str, Level]) -> list[str]:
