@@ -29,8 +29,10 @@ if TYPE_CHECKING:
     import argparse
 
     from muster.control.cli.context import Context
+    from muster.hosts.commands.facts import Facts
     from muster.hosts.commands.fleet import Fleet
     from muster.hosts.commands.hosts_file import HostsFile
+    from muster.hosts.commands.shell import Shell
 
 ROUND_LIFETIME_S: Final = 86_400.0
 """A command that is repeated later than this begins anew."""
@@ -278,6 +280,10 @@ def _chosen(file: HostsFile, names: list[str]) -> list[str]:
     return [name for name in file.hosts if name in names or not names]
 
 
+def _needs_reboot(shell: Shell, facts: Facts, *, upgrades: bool) -> bool:
+    return facts.needs_reboot or (upgrades and bool(shell.run(LIST_UPGRADES)))
+
+
 def reboot(args: argparse.Namespace, fleet: Fleet) -> int:
     """Returns the exit code."""
     file = hosts_file.read(Path(args.file))
@@ -296,8 +302,7 @@ def reboot(args: argparse.Namespace, fleet: Fleet) -> int:
     if args.apt_upgrade:
         fleet.each(names, lambda name: shells[name].change(FETCH_UPGRADES))
     if args.if_needed:
-        upgradable = [x for x in names if args.apt_upgrade and shells[x].run(LIST_UPGRADES)]
-        names = [name for name in names if facts[name].needs_reboot or name in upgradable]
+        names = [x for x in names if _needs_reboot(shells[x], facts[x], upgrades=args.apt_upgrade)]
     record = rolling.prepare(names, reboots=True)
     record.boots.update(done)
     what = f"drain, {'upgrade its packages, ' if args.apt_upgrade else ''}and reboot"

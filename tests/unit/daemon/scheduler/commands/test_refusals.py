@@ -244,3 +244,15 @@ def test_only_a_drain_until_the_next_boot_stops_a_spare_instance(site):
     assert "web has fewer instances until h2 is back" in outcome.stderr
     assert site.muster("drain", "h1", "--until-boot")[0].code == 0
     assert "web stays on h0" in site.muster("drain", "h0", "--until-boot")[0].stderr
+
+
+def test_a_drain_outlasts_an_objection_only_as_long_as_it_may_wait(site):
+    ends_at = site.heap.now + 60.0
+
+    async def objection(question, subject):
+        return "h1 objects" if site.heap.now < ends_at else ""
+
+    site.programs.node.voting.objection = objection
+    assert site.muster("drain", "h2")[0].code == 8
+    assert "nothing has changed in 10 s" in site.muster("drain", "h2", "--wait", "10")[0].stderr
+    assert site.muster("drain", "h2", "--wait", "2m")[0].out == "h2 is empty\n"
