@@ -19,6 +19,7 @@ MIRRORED: Final = (
     *("podman", "runc", "netavark", "aardvark-dns", "catatonit", "iptables", "nftables"),
     *("caddy", "haproxy", "patroni", "postgresql", "pgbackrest", "ca-certificates", "tzdata"),
     *("make", "gcc", "libc6-dev", "python3-venv", "wireguard-tools", "nginx", "ufw"),
+    "python3-etcd",
 )
 """The lab's containers need runc, which apt takes because the mirror lacks crun."""
 

@@ -40,7 +40,7 @@ packages = [
     "ca-certificates", "dbus",
     "podman", "netavark", "aardvark-dns", "catatonit", "iptables", "nftables",  # containers
     "caddy", "haproxy",                                                         # the ingress
-    "patroni", "postgresql", "pgbackrest",                                      # databases
+    "patroni", "python3-etcd", "postgresql", "pgbackrest",                      # databases
 ]
 
 # All hosts get these sections of muster.toml. You can add others, such as [alerts].
