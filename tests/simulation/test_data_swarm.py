@@ -25,3 +25,10 @@ def test_generated_runs_have_all_programs_and_all_faults_but_one() -> None:
         "pause"
     }
     assert {name for each in options for name in each.programs} == {*PROGRAMS}
+
+
+def test_a_leader_that_is_elected_long_after_a_restore_hears_all_hosts_before_a_start() -> None:
+    """The first host to report to it has older data than the two others."""
+    run = VolumesRun(generate_options(8043735))
+    run.run()
+    assert len(run.cluster.epochs) > 2

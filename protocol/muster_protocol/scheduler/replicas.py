@@ -80,6 +80,7 @@ class Replicas:
         self._known = KnownData(boot_s=boot_s)
         """The facts that the decisions about all programs share."""
         self._left: Collection[NodeId] = ()
+        self._led_since = math.inf
         self._boot_began = 0.0
         """After a hold, the hosts' time to boot counts from here at the earliest."""
         self.orders: dict[int, DataOrder] = {}
@@ -131,6 +132,7 @@ class Replicas:
         """Begin a decision: choose who gets replicas of the running programs. Returns the changes
         that store the newest replicas. `left`: the nodes that have left the cluster."""
         self._left = left
+        self._led_since = min(self._led_since, now)
         if self._stored.is_held:
             self._boot_began = wall - max(0.0, self._known.boot_s - RESUME_REPORT_TIMEOUT_S)
         self._known = replace(
@@ -143,6 +145,7 @@ class Replicas:
             wall=wall,
             returning=self._returning.with_volumes(),
             notes_imports=features.IMPORTS.in_cluster(cluster_version),
+            is_new_leader=now < self._led_since + RESUME_REPORT_TIMEOUT_S,
         )
         changes = self._events.new(self._hosts.name, wall)
         self.waits = {}

@@ -105,6 +105,7 @@ class KnownData(msgspec.Struct, frozen=True):
     runs, before it had data. `is_gated`: the newest start was, and its version has not passed.
     `was_steady`: some host has held its lease since the program was last seen. `returning`: the
     hosts that are away, but about to return. `notes_imports`: the cluster has `features.IMPORTS`.
+    `is_new_leader`: hosts that are there may not have reported to this leader yet.
     """
 
     found: Mapping[NodeId, HostData | None] = {}
@@ -121,6 +122,7 @@ class KnownData(msgspec.Struct, frozen=True):
     was_steady: bool = False
     returning: Collection[str] = ()
     notes_imports: bool = False
+    is_new_leader: bool = False
 
     def names(self, nodes: Collection[str]) -> str:
         return ", ".join(sorted(map(self.label, nodes)))
@@ -192,7 +194,7 @@ def _why_unreported(known: KnownData) -> str:
     may_boot = known.wall < known.quorate_since + known.boot_s
     return (
         f"it waits for {known.names(unreported)} to report their data"
-        if unreported and may_boot
+        if unreported and (may_boot or known.is_new_leader)
         else ""
     )
 

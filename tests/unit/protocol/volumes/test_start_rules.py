@@ -175,6 +175,9 @@ CASES: dict[str, tuple[DataRules, Allocation, KnownData, str]] = {
     "a backup of a moment ago, and one host is silent": (
         RULES, replace(ended(9), origin=Origin(cluster=RESTORED)), known({A: has(9)}, **DARK),
         "it waits for b, c to report their data"),
+    "a restored backup, and a new leader has heard only a host with old data": (
+        RULES, replace(ended(9), origin=Origin(cluster=RESTORED)),
+        known({A: has(9)}, is_new_leader=True), "it waits for b, c to report their data"),
     "a backup of a moment ago, and the other hosts have other ids since": (
         RULES, replace(ended(9), origin=Origin(cluster=RESTORED)),
         known({A: has(9), NodeId("b1"): has(9, 10), NodeId("c1"): None}, **DARK), "a"),
