@@ -18,10 +18,14 @@ import pytest
 
 from muster import Container, Forbidden, Program, Route, Task, UsageError
 from muster.client.blocking import Client
-from muster.ingress.haproxy_config import HEADER_BYTES_MAX, HEADERS_MAX
 from muster.node.commands.local_cluster import wait_for
 from muster_protocol.programs.exchange import EXPIRY_TIMEOUT_S
-from muster_protocol.programs.ingress import HEALTH_PATH, IngressReport
+from muster_protocol.programs.ingress import (
+    HEADER_BYTES_MAX,
+    HEADERS_MAX,
+    HEALTH_PATH,
+    IngressReport,
+)
 from testkit.chains import write_chain
 from testkit.leases import is_kept
 from testkit.routed_sites import HTTP_PORT, TIMEOUT_S, WEB_SITE, Sites, pebble, self_signed

@@ -211,3 +211,34 @@ tests:
               summary: "2 builds of muster have run side by side for a day"
               cause: "an upgrade is not finished"
               cure: "docs/reference/problems.md#musterseveralbuilds"
+
+  - name: a site with errors on one host, and one with a few
+    interval: 1m
+    input_series:
+      - {series: 'muster_route_requests_total{instance="a",route="shop",status="5xx"}', values: '0+20x15'}
+      - {series: 'muster_route_requests_total{instance="b",route="shop",status="2xx"}', values: '0+100x15'}
+      - {series: 'muster_route_requests_total{instance="a",route="blog",status="5xx"}', values: '0+1x15'}
+      - {series: 'muster_route_requests_total{instance="a",route="blog",status="2xx"}', values: '0+100x15'}
+    promql_expr_test:
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 12m
+        exp_samples: [{labels: '{alertname="MusterRouteErrors"}', value: 1}]
+
+  - name: one database without a primary, and one whose primary has three problems
+    interval: 1m
+    input_series:
+      - {series: 'muster_database_primary{instance="a",database="old"}', values: '0x15'}
+      - {series: 'muster_database_primary{instance="a",database="db"}', values: '0x15'}
+      - {series: 'muster_database_primary{instance="b",database="db"}', values: '1x15'}
+      - {series: 'muster_database_lag_bytes{instance="b",database="db",standby="a"}', values: '3e8x15'}
+      - {series: 'muster_database_connections{instance="b",database="db"}', values: '95x15'}
+      - {series: 'muster_database_connections_max{instance="b",database="db"}', values: '97x15'}
+      - {series: 'muster_database_archive_age_seconds{instance="b",database="db"}', values: '0+60x15'}
+    promql_expr_test:
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 12m
+        exp_samples:
+          - {labels: '{alertname="MusterDatabaseNoPrimary"}', value: 1}
+          - {labels: '{alertname="MusterDatabaseLag"}', value: 1}
+          - {labels: '{alertname="MusterDatabaseConnections"}', value: 1}
+          - {labels: '{alertname="MusterDatabaseArchiveBehind"}', value: 1}

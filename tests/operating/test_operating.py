@@ -40,7 +40,8 @@ def labels_of(name: str) -> set[str]:
     """Those that a metric has, beside what Prometheus adds."""
     stem = name.removesuffix("_total")
     found = [set(family.labels) for family in FAMILIES if family.name == stem]
-    return (found[0] if found else {"le"}) | {"job", "instance"}
+    found += [{"le", *each.labels} for each in HISTOGRAMS if name.startswith(each.name)]
+    return found[0] | {"job", "instance"}
 
 
 def metrics_in(text: str) -> set[str]:
@@ -187,7 +188,7 @@ def test_promtool_takes_every_metric(monkeypatch: pytest.MonkeyPatch) -> None:
         for each in FAMILIES
     ]
     monkeypatch.setattr(metrics, "FAMILIES", sampled)
-    histograms = [replace(each, read=lambda _: Histogram()) for each in HISTOGRAMS]
+    histograms = [replace(each, read=lambda _: metrics.buckets(Histogram())) for each in HISTOGRAMS]
     monkeypatch.setattr(metrics, "HISTOGRAMS", histograms)
     text = metrics.metrics_text(None)
     assert 'muster_program_call_seconds{program="0.5",quantile="0.5"} 1.0' in text

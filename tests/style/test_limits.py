@@ -318,8 +318,10 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
         "routes in a cluster": [protocol("programs.routes:ROUTES_MAX")],
         "wait for a backend": [protocol("programs.ingress:Settings")(listen="").wait_s],
         "open requests": [daemon("ingress.controller:CONNECTIONS_MAX")],
-        "headers of a request or a response": [daemon("ingress.haproxy_config:HEADERS_MAX"),
-            daemon("ingress.haproxy_config:HEADER_BYTES_MAX")],
+        "headers of a request or a response": [protocol("programs.ingress:HEADERS_MAX"),
+            protocol("programs.ingress:HEADER_BYTES_MAX")],
+        "access log on a host": [protocol("programs.access_log:Limits")().keep_s,
+            protocol("programs.access_log:Limits")().bytes_max],
         "certificates from files": [protocol("programs.declare:DECLARATION_BYTES_MAX")],
     },
     "Volumes": {

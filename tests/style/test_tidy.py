@@ -204,7 +204,7 @@ def test_metrics_are_documented_one_by_one() -> None:
         )
         for family in FAMILIES
     ]
-    expected += [(family.name, "histogram", "", family.help) for family in HISTOGRAMS]
+    expected += [(each.name, "histogram", ", ".join(each.labels), each.help) for each in HISTOGRAMS]
     assert rows == expected
     for name, _, unit, *_ in found:
         for ending in ("bytes", "seconds"):

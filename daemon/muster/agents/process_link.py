@@ -568,6 +568,8 @@ def _is_measured(call: link.AgentCall, ending: link.Ending) -> bool:
     """A stream counts with the time to its first item, and once more if it fails later."""
     if isinstance(ending, link.NotHere) or call.action in chunks.ACTIONS:
         return False
+    if call.session.startswith(link.UNMEASURED):
+        return False
     if not link.has_failed(ending):
         return call.action != streams.PULL
     if isinstance(ending, link.CallLost):

@@ -200,6 +200,9 @@ PAGE_SCANS: Final = "page-scans"
 PAGE_WRITES: Final = "page-writes"
 """Each kind of work on the agents' database has one thread of its own."""
 
+LOG_SEARCHES: Final = "log-searches"
+"""All searches share one thread. More would take the interpreter's lock from the event loop."""
+
 
 class ThreadOffload:
     """The real implementation: trio's worker threads, with a limit, and one own thread for syncs.
@@ -215,7 +218,8 @@ class ThreadOffload:
     def __init__(self) -> None:
         self._limiter = trio.CapacityLimiter(self.THREADS_MAX)
         self._own_limiters = {
-            kind: trio.CapacityLimiter(1) for kind in (PAGE_LOADS, PAGE_SCANS, PAGE_WRITES)
+            kind: trio.CapacityLimiter(1)
+            for kind in (PAGE_LOADS, PAGE_SCANS, PAGE_WRITES, LOG_SEARCHES)
         }
         self._syncs: SyncThread | None = None
         """It gets only work in Python. The journal has a thread of its own (`World.syncer`)."""

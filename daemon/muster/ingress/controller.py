@@ -11,6 +11,7 @@ No request of a client passes through this process. The single ingress (`single`
 from __future__ import annotations
 
 import abc
+import contextlib
 import math
 import os
 import resource
@@ -26,10 +27,15 @@ from muster.ingress import haproxy, haproxy_config, haproxy_log, rule_map
 from muster.ingress.backend_list import BackendList
 from muster.ingress.backend_probe import BackendProbes
 from muster.ingress.children import Children, lines_of, note
+from muster.ingress.counters import Counters
 from muster.ingress.instance import Instance
 from muster_protocol.control.routes import BackendsResult
+from muster_protocol.errors import LocalError
 
 POLL_INTERVAL_S: Final = 0.25
+
+LAST_REPORT_TIMEOUT_S: Final = 0.5
+"""Until the single ingress has ended, no other one starts."""
 
 CONNECTIONS_MAX: Final = 60_000
 SPARE_FILES: Final = 400
@@ -48,6 +54,7 @@ class Controller(abc.ABC):
         self._applying = trio.Lock()
         self._slots = haproxy.Slots(self._settings.wait_s, https_port=self._settings.https_port)
         self._errors = haproxy_log.ErrorLog(self._slots.name_of, note)
+        self._counters = Counters(instance, self._slots)
         self._has_routes = trio.Event()
         self._logged: dict[str, str] = {}
 
@@ -59,13 +66,23 @@ class Controller(abc.ABC):
             self._nursery.start_soon(self._follow_backends)
             self._nursery.start_soon(self._serve_alone)
             self._nursery.start_soon(self._backend_probes.run)
+            self._nursery.start_soon(self._counters.run)
             await self._until_ready()
             with trio.open_signal_receiver(signal.SIGTERM) as signals:
                 await self._start_caddy(ask_port)
                 await anext(signals)
                 self._instance.is_stopping = self._children.may_all_end = True
                 await self._stop_caddy()
+                await self._report_last_requests()
             self._nursery.cancel_scope.cancel()
+
+    async def _report_last_requests(self) -> None:
+        """A signal to all processes may have ended HAProxy already."""
+        with (
+            self._clock.move_on_after(LAST_REPORT_TIMEOUT_S),
+            contextlib.suppress(OSError, LocalError, trio.BrokenResourceError),
+        ):
+            await self._counters.report()
 
     async def _until_ready(self) -> None:
         await self._has_routes.wait()
@@ -102,7 +119,9 @@ class Controller(abc.ABC):
                 log_descriptor=log,
                 closed_port=closed.getsockname()[1],
                 connections=min(CONNECTIONS_MAX, (files_max - SPARE_FILES) // 2),
+                has_access_log=self._settings.access_log is not None,
             )
+            await trio.Path(haproxy_config.TIMES_FILE).write_text(haproxy_config.TIMES_MAP)
             await trio.Path("haproxy.cfg").write_text(text)
             await trio.Path(rule_map.MAP_FILE).write_text(rule_map.INITIAL_MAP)
             argv = "haproxy", "-q", "-db", "-f", "haproxy.cfg"

@@ -56,6 +56,8 @@ class Slots:
         self._free = collections.deque((slot, -math.inf) for slot in range(SLOTS))
         """Each with the time at which it was freed, the oldest first."""
         self._slots: dict[str, int] = {}
+        self.owners: dict[int, tuple[str, str]] = {}
+        """The route and the program of each slot."""
         self._map = RuleMap()
         self._served: set[int] = set()
         """The slots that have a server."""
@@ -86,6 +88,7 @@ class Slots:
             has_free = self._free and now - self._free[0][1] >= self._quarantine_s
             if name not in self._slots and has_free:
                 self._slots[name], _ = self._free.popleft()
+        self.owners = {slot: (name, rows[name].program) for name, slot in self._slots.items()}
         wanted = {
             (slot, Address(backend.host, backend.port)): backend
             for name, slot in self._slots.items()
@@ -94,6 +97,7 @@ class Slots:
         yield from self._use_only(wanted, now)
         lists = tuple(dict.fromkeys(each for row in table.routes for each in row.allowed))
         entries = dict(self._routes(table.routes))
+        entries |= {f"owner:{slot}/": program for slot, (_, program) in self.owners.items()}
         yield from self._map.switch_to({**entries, **network_entries(lists, table.proxies), **more})
         have_all_slots = len(self._slots) == len(rows)
         self._followed = (table.routes, table.proxies, more) if have_all_slots else None
@@ -156,13 +160,17 @@ def _names(slot: int, address: Address) -> list[str]:
     return [f"{kind}{slot}/{address.host}-{address.port}" for kind in KINDS]
 
 
+async def ask(line: str) -> str:
+    """The reply of the runtime API. Errors: OSError."""
+    async with await trio.open_unix_socket(API_SOCKET) as stream:
+        await stream.send_all(f"{line}\n".encode())
+        return b"".join([chunk async for chunk in stream]).decode(errors="replace")
+
+
 async def send(commands: Sequence[str]) -> None:
     """Carry out commands of the runtime API. Errors: LocalError if one fails; OSError."""
     for start in range(0, len(commands), COMMANDS_PER_LINE):
         batch = ("set severity-output number", *commands[start : start + COMMANDS_PER_LINE])
-        async with await trio.open_unix_socket(API_SOCKET) as stream:
-            await stream.send_all(f"{';'.join(batch)}\n".encode())
-            reply = b"".join([chunk async for chunk in stream]).decode(errors="replace")
-        for line in reply.split("\n"):
+        for line in (await ask(";".join(batch))).split("\n"):
             if line and not line.startswith("[6]"):  # the syslog level `info`
                 raise LocalError(f"HAProxy has refused a command: {line}")

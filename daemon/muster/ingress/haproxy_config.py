@@ -24,12 +24,19 @@ import math
 from typing import Final
 
 from muster.ingress.rule_map import MAP_FILE
-from muster_protocol.programs.ingress import HEALTH_PATH
+from muster_protocol.health.traffic import BOUNDS_MS
+from muster_protocol.programs.ingress import HEADER_BYTES_MAX, HEADERS_MAX, HEALTH_PATH
 from muster_protocol.programs.routes import ROUTES_MAX
 
 # These are relative to the working directory, because the path of a socket has to be short.
 TRAFFIC_SOCKET: Final = "traffic.sock"
 API_SOCKET: Final = "haproxy.sock"
+LOG_SOCKET: Final = "requests.sock"
+TIMES_FILE: Final = "times.map"
+
+TIMES_TABLE: Final = "times"
+TIMES_MAP: Final = "".join(f":{bound} {bound}\n" for bound in BOUNDS_MS)
+"""The first range that has a response's time gives its bucket."""
 
 REQUEST_ID: Final = "X-Muster-Request"
 """Caddy sets this header, and backends do not get it."""
@@ -45,9 +52,6 @@ CONNECT_TIMEOUT_S: Final = 2
 PROXIES_MAX: Final = 3
 """A request may have passed so many trusted proxies."""
 
-HEADER_BYTES_MAX: Final = 64 * 1024
-HEADERS_MAX: Final = 256
-"""Each open request takes two buffers of this size. Browsers send far less."""
 OWN_HEADER_BYTES: Final = 6 * 1024
 OWN_HEADERS: Final = 32
 """HAProxy also counts the headers that it and Caddy add, and its bookkeeping for each header."""
@@ -56,12 +60,46 @@ BUFFERED_BODY_BYTES_MAX: Final = 60_000
 """Such a body leaves together with its headers. If a backend answered before it had arrived, Caddy
 or a reset by the backend's kernel could cut the response short."""
 
-LOG_FORMAT: Final = "slot=%[var(txn.slot)] status=%ST state=%ts"
+LOG_FORMAT: Final = (
+    '{"at":%[date(0,us)],"client":"%[var(txn.client)]","host":"%[var(txn.asked),json(utf8s)]",'
+    '"method":"%[var(txn.method),json(utf8s)]","path":"%[var(txn.path),json(utf8s)]","status":%ST,'
+    '"size":%B,"ms":%Ta,"program":"%[var(txn.program)]","via":"%b/%s","end":"%ts"}'
+)
+"""The files of the access log have these lines. Their texts are bounded, so none is cut."""
+
+ERROR_LOG: Final = """
+    log fd@{errors} len 16384 format raw daemon
+    option dontlog-normal
+"""
+
+ACCESS_LOG: Final = """
+    log fd@{errors} len 16384 format raw daemon err
+    log ring@requests len 16384 format raw daemon
+    option log-separate-errors
+    http-request set-var(txn.asked) req.fhdr(host),field(1,:),rtrim(.),lower,bytes(0,255)
+    http-request set-var(txn.method) capture.req.method,bytes(0,32)
+    http-request set-var(txn.path) path,bytes(0,1024)
+"""
+
+RING: Final = f"""
+ring requests
+    format raw
+    maxlen 16384
+    size 8388608
+    timeout connect 5s
+    timeout server 24h
+    server worker unix@{LOG_SOCKET}
+"""
+"""If the worker does not read, HAProxy drops lines, and no request waits."""
+
+LOGGED_PROGRAM: Final = """
+    http-request set-var(txn.program) var(txn.bank),concat(owner:,txn.slot,/),{find} if {when}
+"""
 
 CHALLENGE_PATH: Final = "/.well-known/acme-challenge/"
 FIND: Final = f"map_beg({MAP_FILE})"
 PLAIN: Final = "content-type text/plain string"
-REFUSAL: Final = r'content-type text/plain lf-string "Not allowed from %[var(req.client)]\n"'
+REFUSAL: Final = r'content-type text/plain lf-string "Not allowed from %[var(txn.client)]\n"'
 
 CONFIG: Final = """\
 global
@@ -103,9 +141,8 @@ frontend names from common
 
 frontend traffic from common
     bind unix@{traffic} mode 600
-    log fd@{log} format raw daemon
-    log-format "{log_format}"
-    option dontlog-normal
+{logs}
+    log-format '{log_format}'
     option dontlognull
     # Caddy has checked the request, but leaves UTF-8 in its query.
     option accept-invalid-http-request
@@ -139,28 +176,34 @@ frontend traffic from common
     http-request redirect code 308 location %[var(txn.slot)]%[pathq] if is_redirect
     http-request return status 503 {plain} "This site is stopped.\\n" if is_stopped
 {forward}
+    http-response track-sc1 \
+        date(0,ms),sub(txn.began),map_int({times_file},{slowest}),concat(:,txn.slot) table {times}
     acl closes var(txn.bank),concat(closes),{find} -m found
     http-after-response set-header {close} 1 if closes !{{ status 101 }}
     use_backend reads%[var(txn.slot)] if is_read !has_body {{ sc_http_req_cnt(0) eq 1 }}
     use_backend writes%[var(txn.slot)]
+
+backend {times} from common
+    stick-table type string len 16 size 100k nopurge store http_req_cnt
 """
 
 FORWARD: Final = """
-    http-request set-header x-forwarded-for %[var(req.client)] if {when}
+    http-request set-header x-forwarded-for %[var(txn.client)] if {when}
     http-request set-header x-forwarded-host %[req.fhdr(host)] if {when}
     http-request set-header x-forwarded-proto https if {when}
-    http-request set-header x-real-ip %[var(req.client)] if {when}
+    http-request set-header x-real-ip %[var(txn.client)] if {when}
     http-request track-sc0 req.fhdr({request_id}) if {when}
     http-request return status 502 if {when} {{ sc_http_req_cnt(0) gt 2 }}
     http-request del-header {request_id} if {when}
     # In a tunnel for h2c, the client could write any header and any path.
     http-request del-header upgrade if {when} {{ req.hdr(upgrade) -i h2c }}
+    http-request set-var(txn.began) date(0,ms) if {when}
 """
 """The last rules for a request that may pass."""
 
 SHORTCUT: Final = """
-    http-request set-var(req.client) "{address}"
-    http-request set-var(req.hex) var(req.client),hex
+    http-request set-var(txn.client) "{address}"
+    http-request set-var(req.hex) var(txn.client),hex
     http-request set-var(req.bits) var(req.hex),length,concat(:,req.hex)
     http-request set-var(req.lower) var(req.key),lower
     http-request set-var(req.list) var(txn.bank),concat(guard:,req.lower),{find}
@@ -214,8 +257,8 @@ HOP: Final = """
     http-request set-var(req.peer) str(open) if is_proxy
     acl has{back} "{address}" -m found
     http-request set-var(req.peer) str(unknown) if is_open !has{back}
-    http-request set-var(req.client) "{address}" if is_open
-    http-request set-var(req.hex) var(req.client),hex if is_open
+    http-request set-var(txn.client) "{address}" if is_open
+    http-request set-var(req.hex) var(txn.client),hex if is_open
     http-request set-var(req.bits) var(req.hex),length,concat(:,req.hex) if is_open
     http-request set-var(req.peer) var(txn.bank),concat(peer:,req.bits),{find} if is_open
     http-request set-var(req.peer) str(visitor) if is_open
@@ -274,14 +317,21 @@ backend writes{slot} from common
 
 
 def configuration(
-    *, wait_s: float, ask_descriptor: int, log_descriptor: int, closed_port: int, connections: int
+    *,
+    wait_s: float,
+    ask_descriptor: int,
+    log_descriptor: int,
+    closed_port: int,
+    connections: int,
+    has_access_log: bool = False,
 ) -> str:
     """The requests that wait for one site cannot take all of the `connections`."""
     hops = "".join(
         HOP.format(find=FIND, back=back, address=HOP_ADDRESS.format(back))
         for back in range(1, PROXIES_MAX + 2)
     )
-    early = FORWARD.format(request_id=REQUEST_ID, when="ordinary")
+    forward = FORWARD + (LOGGED_PROGRAM if has_access_log else "")
+    early = forward.format(request_id=REQUEST_ID, find=FIND, when="ordinary")
     head = CONFIG.format(
         connections=connections,
         api=API_SOCKET,
@@ -292,9 +342,12 @@ def configuration(
         close=CLOSE_HEADER,
         challenge=CHALLENGE.format(find=FIND, path=CHALLENGE_PATH),
         shortcut=SHORTCUT.format(find=FIND, address=HOP_ADDRESS.format(1), forward=early),
-        forward=FORWARD.format(request_id=REQUEST_ID, when="TRUE"),
+        forward=forward.format(request_id=REQUEST_ID, find=FIND, when="TRUE"),
         ask=ask_descriptor,
-        log=log_descriptor,
+        logs=(ACCESS_LOG if has_access_log else ERROR_LOG).format(errors=log_descriptor),
+        times=TIMES_TABLE,
+        times_file=TIMES_FILE,
+        slowest=BOUNDS_MS[-1],
         log_format=LOG_FORMAT,
         header_bytes=HEADER_BYTES_MAX + OWN_HEADER_BYTES,
         headers=HEADERS_MAX + OWN_HEADERS,
@@ -306,4 +359,4 @@ def configuration(
     )
     share = connections // 3
     slots = (SLOT.format(slot=slot, share=share, closed=closed_port) for slot in range(SLOTS))
-    return head + "".join(slots)
+    return head + (RING if has_access_log else "") + "".join(slots)

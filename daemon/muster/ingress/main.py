@@ -27,11 +27,13 @@ from muster.ingress.backend_list import BackendList
 from muster.ingress.children import ProxyEnded, note
 from muster.ingress.controller import Controller
 from muster.ingress.front import Front
+from muster.ingress.haproxy_config import LOG_SOCKET
 from muster.ingress.instance import Instance
 from muster.ingress.issuer import Issuer
 from muster.ingress.published import Subscriber
 from muster.ingress.single import Single
 from muster_protocol.errors import MusterError, first_of
+from muster_protocol.programs.access_log import SOCKET_VARIABLE
 from muster_protocol.programs.ingress import ISSUER_ARGUMENT
 
 RESTART_INTERVAL_S: Final = 5.0
@@ -44,6 +46,8 @@ IN_MEMORY: Final = "/dev/shm"  # noqa: S108 (for `tempfile`)
 async def _run() -> None:
     async with connect(name="ingress") as client:
         instance = Instance(client, BootClock())
+        if log_socket := os.environ.get(SOCKET_VARIABLE):
+            await trio.Path(LOG_SOCKET).symlink_to(log_socket)
         if ISSUER_ARGUMENT in sys.argv:
             await Issuer(instance).run()
         elif instance.is_front:

@@ -1,6 +1,7 @@
 """The one map from which HAProxy reads all that users have declared. The longest key wins.
 
     route:NAME/PATH/     a slot, `stopped`, or the URL of a redirect
+    owner:SLOT/          the program of that slot's route, for the access log
     wildcard:DOMAIN/     the name `*.DOMAIN`, which takes the place of a request's own name
     exact:NAME/          exists if that name has routes of its own, although a wildcard matches it
     part:NAME/PATH/      exists if that route has a path

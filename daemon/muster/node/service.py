@@ -44,8 +44,10 @@ from muster.health.handlers.doctor import DoctorHandlers
 from muster.health.handlers.health import HealthHandlers
 from muster.health.handlers.logs import LogHandlers
 from muster.health.handlers.metrics import pages
+from muster.health.handlers.sites import SiteHandlers
 from muster.health.page.live_page import LivePage
 from muster.ingress.handlers.conversions import ConversionHandlers
+from muster.ingress.handlers.requests import RequestHandlers
 from muster.ingress.handlers.routes import RouteHandlers
 from muster.membership.handlers.discovery import DiscoveryHandlers
 from muster.membership.handlers.topology import TopologyHandlers
@@ -223,7 +225,9 @@ def answering_objects(
         QueryHandlers(node.ports, audit),
         QueueHandlers(node.ports, audit),
         RaftHandlers(node.ports, audit),
+        RequestHandlers(node.ports, audit),
         SharedHandlers(node.ports, audit),
+        SiteHandlers(node.ports, audit),
         SignalHandlers(node.ports, audit),
         StateHandlers(node.ports, audit),
         VariableHandlers(node.ports, audit),

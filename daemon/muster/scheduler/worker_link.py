@@ -67,10 +67,14 @@ from muster_protocol.types import NO_CLUSTER, Address, NodeId, Severity
 from muster_protocol.worker.messages import (
     LOG_LINES,
     LOGS_WANTED,
+    MISSING,
     LogLine,
+    LogLines,
     LogsWanted,
     Output,
+    Progress,
     WorkerHello,
+    gap_note,
 )
 
 if TYPE_CHECKING:
@@ -261,11 +265,23 @@ class WorkerLink(Agent):
 
         Errors: Refused if that host runs no programs, RemoteError if it does not answer.
         """
-        stream = await self._reach_logs(node, wanted)
+        async with contextlib.aclosing(self.log_replies(node, wanted)) as replies:
+            async for reply in replies:
+                for line in reply.lines:
+                    yield line
+
+    async def log_replies(self, node: NodeId, wanted: LogsWanted) -> AsyncGenerator[LogLines]:
+        """The same as the worker sends it. Errors: as `logs`."""
+        try:
+            stream = await self._reach_logs(node, wanted)
+        except Refused:
+            if node != self._me or wanted.search is None:
+                raise
+            yield self._search_without_worker()
+            return
         try:
             while data := await stream.receive():
-                for line in LOG_LINES.decode(data).lines:
-                    yield line
+                yield LOG_LINES.decode(data)
         except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
             raise RemoteError("logs", "the connection was lost") from error
         finally:
@@ -390,9 +406,12 @@ class WorkerLink(Agent):
         data = await connection.receive()
         if not data:
             return
+        wanted = LOGS_WANTED.decode(data)
         try:
-            worker = await self._open_logs(self._me, LOGS_WANTED.decode(data))
+            worker = await self._open_logs(self._me, wanted)
         except (OSError, trio.BrokenResourceError):
+            if wanted.search is not None:
+                await connection.send(encode(self._search_without_worker()))
             return
         try:
             async with trio.open_nursery() as nursery:
@@ -402,6 +421,13 @@ class WorkerLink(Agent):
                 nursery.cancel_scope.cancel()
         finally:
             await worker.aclose()
+
+    def _search_without_worker(self) -> LogLines:
+        """A host that has never had a worker has no lines."""
+        if not Path(self._node.config.worker.state_dir).is_dir():
+            return LogLines((), progress=Progress.DONE)
+        note = gap_note(self.clock.wall(), MISSING.format("its muster-worker is not running"))
+        return LogLines((note,), progress=Progress.FAILED)
 
     # --- the worker ---------------------------------------------------------------------------
 

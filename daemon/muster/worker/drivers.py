@@ -49,6 +49,7 @@ from muster.worker.instances import (
     ExitStatus,
     OrderedInstance,
 )
+from muster.worker.output.access_log import AccessLog
 from muster.worker.output.logs import InstanceLog
 from muster.worker.python.agent_checks import AgentChecks
 from muster.worker.python.agent_processes import AgentProcesses
@@ -57,7 +58,7 @@ from muster.worker.runner import Runner, container_of, with_variables
 from muster.worker.systemd.journal import UnitJournal
 from muster.worker.systemd.units import runs_unasked, start_unit, why_not_unit, why_not_volume
 from muster_protocol.errors import LocalError, UsageError
-from muster_protocol.programs import fronts, ingress, workloads
+from muster_protocol.programs import access_log, fronts, ingress, workloads
 from muster_protocol.programs.exchange import (
     CheckProgram,
     Described,
@@ -84,6 +85,7 @@ class Drivers(msgspec.Struct, eq=False, kw_only=True):
     clock: Clock
     offload: Offload
     runtime: Path
+    access_log: AccessLog
     runner: Runner
     checks: CheckCommands
     commands: Commands
@@ -219,6 +221,7 @@ class IngressDriver(CommandDriver):
         instance.variables[ingress.LISTEN_VARIABLE] = self._settings(instance.run.task).listen
         instance.variables[ingress.SECOND_LISTEN_VARIABLE] = _second_ip(instance.run.task)
         instance.variables[fronts.HANDOVER_VARIABLE] = str(self.host.handover_flag)
+        instance.variables[access_log.SOCKET_VARIABLE] = str(self._log_socket(instance))
         role = (ingress.ISSUER_ARGUMENT,) if ingress.is_issuer(instance.run.task) else ()
         return with_variables(ingress_command(command, *role), instance)
 
@@ -227,7 +230,19 @@ class IngressDriver(CommandDriver):
         if task.health is not None and task.health.target == ingress.settings_of(task).health_url:
             check = replace(task.health, target=self._settings(task).health_url)
             instance.run = replace(instance.run, task=replace(task, health=check))
-        return await super().run(instance, log)
+        limits = ingress.settings_of(task).access_log
+        with contextlib.ExitStack() as cleanup:
+            if limits is not None and not ingress.is_issuer(task):
+                uid = self.host.commands.accounts.find(task.user).uid
+                path = self._log_socket(instance)
+                try:
+                    cleanup.enter_context(self.host.access_log.receiving(path, uid, limits))
+                except OSError as error:
+                    raise CannotStart(f"cannot take its access log: {error}") from error
+            return await super().run(instance, log)
+
+    def _log_socket(self, instance: OrderedInstance) -> Path:
+        return self.host.runtime / f"requests-{instance.run.epoch}.sock"
 
     def _settings(self, task: Task) -> ingress.Settings:
         """The settings with the address on which it listens here. Errors: UsageError."""

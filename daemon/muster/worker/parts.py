@@ -37,6 +37,7 @@ from muster.worker.host.host_command import Accounts, Commands
 from muster.worker.host.processes import Processes
 from muster.worker.instances import OrderedInstance
 from muster.worker.leftovers import FILES, PODMAN_USED
+from muster.worker.output.access_log import AccessLog
 from muster.worker.output.logs import Logs
 from muster.worker.python.agent_checks import AgentChecks
 from muster.worker.python.agent_processes import AgentProcesses
@@ -80,6 +81,13 @@ class WorkerParts:
         self.logs = Logs(
             Path(section.state_dir) / "output", clock=clock, offload=offload, logger=logger
         )
+        self._access_log = AccessLog(
+            Path(section.state_dir) / "requests",
+            node=config.node.name,
+            clock=clock,
+            offload=offload,
+            logger=logger,
+        )
         self._addresses = Addresses()
         self.firewall = Firewall(section, clock=clock, logger=logger)
         self.held_addresses = HeldAddresses(
@@ -110,6 +118,7 @@ class WorkerParts:
             is_running=lambda name: any(each.run.name == name for each in instances.values()),
             offload=offload,
             runtime=runtime,
+            access_log=self._access_log,
             runner=Runner(
                 clock, commands, processes, podman, self.held_addresses, disk, reaches_leader
             ),
@@ -153,6 +162,7 @@ class WorkerParts:
             logger=logger,
             offload=offload,
             logs=self.logs,
+            access_log=self._access_log,
             deliver=deliver,
             status=status,
             serve_agents=agents.serve,
@@ -208,6 +218,7 @@ class WorkerParts:
         await nursery.start(self.drivers.agent_checks.run)
         await nursery.start(self.drivers.environments.run)
         await nursery.start(self.drivers.fetches.run)
+        await nursery.start(self._access_log.run)
         nursery.start_soon(self.logs.run)
         nursery.start_soon(self.drivers.agents.run)
         nursery.start_soon(self._podman.run)

@@ -27,9 +27,12 @@ import trio
 from muster.base.installation import read_stamp
 from muster.base.logs import Logger
 from muster.base.polling import until_poll
-from muster.base.world import Clock, Offload
+from muster.base.world import LOG_SEARCHES, Clock, Offload
 from muster.runtime.lines import Frames
-from muster.worker.output.logs import Logs, Tail
+from muster.worker.output.access_log import AccessLog
+from muster.worker.output.log_readers import Tail, find_lines
+from muster.worker.output.logs import Logs
+from muster.worker.output.request_search import find_requests
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.base.wire.heartbeats import Heartbeat
 from muster_protocol.errors import LocalError, RemoteError, first_of
@@ -49,8 +52,10 @@ from muster_protocol.worker.messages import (
     LogLine,
     LogLines,
     LogsWanted,
+    Progress,
     WorkerHello,
     WorkerStatus,
+    gap_note,
 )
 
 DAEMON: Final = "muster"
@@ -79,6 +84,7 @@ class Server(msgspec.Struct, eq=False, kw_only=True):
     logger: Logger
     offload: Offload
     logs: Logs
+    access_log: AccessLog
     deliver: Callable[[ToWorker], object]
     """Passes an event to `WorkerMachine`."""
     status: Callable[[], WorkerStatus]
@@ -245,11 +251,14 @@ class Server(msgspec.Struct, eq=False, kw_only=True):
             output = None if job is None else await job.read(request.at)
             await frames.send(encode(LogLines((), output)))
             return
+        if request.search is not None:
+            await self._search(frames, request)
+            return
         await self.logs.flushed()
         open_tail = functools.partial(
             Tail, self.logs.directory, request.name, request.last, request.containing
         )
-        tail = await self.offload.run(open_tail, kind="log")
+        tail = await self.offload.run(open_tail, kind=LOG_SEARCHES if request.containing else "log")
         try:
             while True:
                 written = self.logs.written
@@ -265,6 +274,23 @@ class Server(msgspec.Struct, eq=False, kw_only=True):
                         await frames.send(encode(LogLines(())))
         finally:
             tail.close()
+
+    async def _search(self, frames: Frames, request: LogsWanted) -> None:
+        """A slow reader holds the search up, so that no more than one reply is in memory."""
+        assert request.search is not None
+        if request.search.requests is None:
+            await self.logs.flushed()
+            replies = find_lines(self.logs.directory, request)
+        else:
+            replies = find_requests(self.access_log, request)
+        step = functools.partial(next, replies, None)
+        with contextlib.closing(replies):
+            try:
+                while (reply := await self.offload.run(step, kind=LOG_SEARCHES)) is not None:
+                    await frames.send(encode(reply))
+            except OSError as error:
+                note = gap_note(self.clock.wall(), f"it cannot read its lines: {error.strerror}")
+                await frames.send(encode(LogLines((note,), progress=Progress.FAILED)))
 
 
 async def _send_lines(frames: Frames, lines: list[LogLine]) -> None:

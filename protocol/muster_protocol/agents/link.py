@@ -57,6 +57,11 @@ PING: Final = "muster.ping"
 """An action of every agent, which does nothing."""
 
 
+UNMEASURED: Final = "page-"
+"""A call whose session begins so is the daemon's own, and counts towards no figure or target. The
+session of a client has only hexadecimal digits."""
+
+
 class CallOutcome(msgspec.Struct, frozen=True, array_like=True):
     """How a call ended. `refusal`: "" if it succeeded; otherwise a stable word, with `why` for
     users. `is_forgotten`: the agent does not remember this refusal, so another attempt of the same

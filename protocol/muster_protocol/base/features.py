@@ -126,6 +126,9 @@ BULK_RESTORES = Feature("`muster restore --only` sends large batches", control_m
 LIVE_IMPORTS = Feature("`muster state import --replace` into a running class", 8)
 WHOLE_PURGES = Feature("a removal does not read the last 32 MiB of a class's entries", 8)
 SALVAGE = Feature("backups and `muster rm` go on without a damaged page", 8, control_minor=8)
+ACCESS_LOG = Feature("`muster ingress enable --access-log`, and `muster requests`", 8, 8)
+LOG_SEARCHES = Feature("`muster logs --until` and `--grep`", control_minor=8)
+SITE_FIGURES = Feature("the charts of routes and the figures of databases on the page", 8)
 
 STOP_REQUESTS = Feature("asking the leader whether a node may stop", peer_version=1)
 CANCELLED_CALLS = Feature("`CancelCall`", peer_version=3)

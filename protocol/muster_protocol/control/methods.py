@@ -30,11 +30,13 @@ from muster_protocol.control.health import HEALTH_METHODS
 from muster_protocol.control.postgres import POSTGRES_METHODS
 from muster_protocol.control.programs import PROGRAM_METHODS, FailoverRow, GpuRow
 from muster_protocol.control.queues import QUEUE_METHODS
+from muster_protocol.control.requests import REQUEST_METHODS
 from muster_protocol.control.rollouts import ROLLOUT_METHODS
 from muster_protocol.control.routes import ROUTE_METHODS
 from muster_protocol.control.shared import SHARED_METHODS
 from muster_protocol.control.signals import SIGNAL_METHODS
 from muster_protocol.control.signals import SignalItem as SignalItem
+from muster_protocol.control.sites import SITE_METHODS
 from muster_protocol.control.states import STATE_METHODS
 from muster_protocol.control.store import LOCK_METHODS, STORE_METHODS, TRANSACTION_METHODS
 from muster_protocol.control.topology import TopologyResult
@@ -216,7 +218,8 @@ class StatusResult(Result, frozen=True, kw_only=True):
     def failing(self) -> list[str]:
         """The programs with an error, or with a route that has one."""
         keys = (problem.key for problem in self.problems if problem.severity is Severity.ERROR)
-        names = (key.partition(":")[2] for key in keys if key.startswith(("program:", "route:")))
+        kinds = "program:", "route:", "route-errors:"
+        names = (key.partition(":")[2] for key in keys if key.startswith(kinds))
         return list(dict.fromkeys(names))
 
     @property
@@ -718,6 +721,8 @@ METHODS: Final[Mapping[str, Method]] = {
     **PROGRAM_METHODS,
     **ROLLOUT_METHODS,
     **ROUTE_METHODS,
+    **REQUEST_METHODS,
+    **SITE_METHODS,
     **POSTGRES_METHODS,
     **VARIABLE_METHODS,
     **DECLARATION_METHODS,

@@ -227,7 +227,9 @@ class ProgramLogsParams(Params, frozen=True, kw_only=True):
     """The newest `last` lines of a program's output, of one instance or of all. `since`: wall
     seconds. `follow`: go on with new lines. `quiet`: leave out what the hosts say about the
     program. `member`: only the lines of this member of a group, without its name. `failed`:
-    only the stored last lines of the newest failures."""
+    only the stored last lines of the newest failures. `until`: wall seconds; 0 for no end. `grep`:
+    only lines with this text. `whole`: all lines instead of the newest `last`. With any of these
+    three, notes with the epoch 0 say which lines are missing."""
 
     name: ProgramName
     copy: str = ""
@@ -237,6 +239,9 @@ class ProgramLogsParams(Params, frozen=True, kw_only=True):
     quiet: bool = False
     member: str = ""
     failed: bool = False
+    until: Wall = 0.0
+    grep: Annotated[str, msgspec.Meta(max_length=1_024, pattern=r"^[^\n]*\Z")] = ""
+    whole: bool = False
 
 
 class CallLogsParams(Params, frozen=True, kw_only=True):

@@ -1,4 +1,4 @@
-"""The request by which a consumer has its daemon renew the leases of its jobs.
+"""The list of queues, and the request by which a consumer has its daemon renew its jobs' leases.
 
 The consumer passes three open files with its hello (`SCM_RIGHTS`): its `/proc/self/status`, its
 `/proc/self/cgroup`, and a memfd with one frame of `HELD_JOBS`, which it rewrites whenever it takes
@@ -15,7 +15,7 @@ import msgspec
 
 from muster_protocol.agents.jobs import EndedJob
 from muster_protocol.base.wire.framing import Decoder
-from muster_protocol.control.bases import USE, DoneResult, Method, NoParams
+from muster_protocol.control.bases import USE, VIEW, DoneResult, Method, NoParams, Result
 
 FILES: Final = 3
 """The number of files that come with the hello."""
@@ -58,6 +58,30 @@ def renewals(jobs: Sequence[HeldJob]) -> tuple[dict[str, Any], dict[str, Any]]:
     return {**earlier, "tokens": [job.token for job in jobs]}, earlier
 
 
+class QueueRow(Result, frozen=True, kw_only=True):
+    """`counts`: of its jobs, by state; empty if it does not answer. `oldest_wall`: since when the
+    first waiting job is due; 0 if none waits."""
+
+    name: str
+    counts: dict[str, int] = {}
+    oldest_wall: float = 0.0
+
+
+class QueuesResult(Result, frozen=True, kw_only=True):
+    """The queues without keys that have ever had a job, as far as the caller may see them."""
+
+    schema: str = "muster.queues/1"
+    queues: list[QueueRow]
+
+
 QUEUE_METHODS: Final[Mapping[str, Method]] = {
     "queues.vouch": Method("feed", USE, NoParams, DoneResult),
+    "queues.list": Method(
+        "read",
+        VIEW,
+        NoParams,
+        QueuesResult,
+        "List the queues, with their numbers of jobs in each state.",
+        typed="queues",
+    ),
 }

@@ -19,6 +19,7 @@ from muster_protocol.control import programs as p
 from muster_protocol.control.alerts import AlertsResult
 from muster_protocol.control.bases import Result
 from muster_protocol.control.methods import EventItem, StatusResult
+from muster_protocol.control.requests import RequestsItem
 from muster_protocol.control.rollouts import HistoryResult
 from muster_protocol.control.routes import RoutesResult
 from muster_protocol.control.signals import SignalItem
@@ -26,6 +27,7 @@ from muster_protocol.control.states import UsageResult
 from muster_protocol.control.store import KvWatchItem, LocksResult
 from muster_protocol.control.variables import VariablesResult
 from muster_protocol.limits import CALL_BYTES_MAX
+from muster_protocol.programs import ingress
 from muster_protocol.programs.records import Program, Task
 
 HIDDEN: Final = "(hidden)"
@@ -33,7 +35,7 @@ OUTSIDE: Final = "a problem outside your grants"
 
 PROGRAM_PROBLEMS: Final = (
     *("program", "data", "rollout", "moved", "target", "image", "quota"),
-    *("route", "certificate", "blobs", "database", "standby", "patroni"),
+    *("route", "route-errors", "certificate", "blobs", "database", "standby", "patroni"),
     *("database-port", "database-disk", "database-archive", "database-clients"),
     *("database-password", "database-proxy", "database-gap", "database-backup"),
 )
@@ -152,6 +154,13 @@ def _routes(result: RoutesResult, rights: Rights) -> RoutesResult:
     return replace(result, routes=rows)
 
 
+def _requests(item: RequestsItem, rights: Rights) -> RequestsItem:
+    """A request belongs to the log of its backend's program, or without one to the ingress's."""
+    programs = {each.program: None for each in item.requests}
+    allowed = [name for name in programs if rights.covers("deploy", name or ingress.NAME)]
+    return replace(item, requests=[each for each in item.requests if each.program in allowed])
+
+
 def _variables(result: VariablesResult, rights: Rights) -> VariablesResult:
     """The results are figures, like those of calls. The values are stored data, such as prompts."""
     rows = [
@@ -232,6 +241,7 @@ _FILTERS: Final[Mapping[type[Result], Callable[[Any, Rights], Result | None]]] =
     p.NamesResult: _listed_programs,
     UsageResult: _listed_programs,
     RoutesResult: _routes,
+    RequestsItem: _requests,
     VariablesResult: _variables,
     StatusResult: _status,
     AlertsResult: _alerts,

@@ -16,11 +16,13 @@ from typing import Final
 import msgspec
 
 from muster_protocol.health.alert_policy import ProblemBegan, ProblemEnded
+from muster_protocol.health.database_figures import DatabaseFigures, RecentFigures
 from muster_protocol.health.day import FINE_STEP_S, HOUR_S, STEP_S, Day
 from muster_protocol.health.evaluation import HostEvaluator
 from muster_protocol.health.problems import Problem
 from muster_protocol.health.sign_rules import ERROR, WARNING, Limits
 from muster_protocol.health.signs import VITAL_SIGNS, Reading
+from muster_protocol.health.traffic import ClusterTraffic, OwnTraffic, Totals
 from muster_protocol.types import NodeId
 
 REPORT_TIMEOUT_S = 60.0
@@ -38,6 +40,9 @@ PROBLEMS_MAX = 64
 """Problems in one report, the most severe first. With their texts, it is smaller than a signal may
 be."""
 
+PRIMARIES_MAX = 16
+"""Databases in one report, for the same reason."""
+
 IDENTITY: Final = "identity"
 """The key of the problem that another node has the same id."""
 
@@ -53,6 +58,10 @@ class HealthReport(msgspec.Struct, frozen=True):
     problems: tuple[Problem, ...] = msgspec.field(default=(), name="alarms")
     limits: dict[str, float] = {}
     """The thresholds that its administrator has set."""
+    traffic: dict[str, Totals] = {}
+    """The new requests of each route. A report that is sent again has none."""
+    primaries: dict[str, DatabaseFigures] = {}
+    """The figures of the databases whose primary it has."""
 
 
 class MemberHealth:
@@ -76,6 +85,10 @@ class ClusterHealth:
         self.hosts: dict[NodeId, MemberHealth] = {}
         self._me = me
         self.evaluator = HostEvaluator(name)
+        self.own_traffic = OwnTraffic()
+        self.traffic = ClusterTraffic()
+        self.own_databases = RecentFigures()
+        self.primaries = RecentFigures()
 
     def add_reading(
         self,
@@ -96,6 +109,23 @@ class ClusterHealth:
         me.read_at = now
         return self.replace_problems(others, observed)
 
+    def with_figures(self, report: HealthReport, *, now: float) -> HealthReport:
+        """This host's report with the figures of its ingress and its databases."""
+        own = self.own_databases.current(now).items()
+        primaries = [(name, figures) for name, (_, figures) in own if figures.is_primary]
+        report = msgspec.structs.replace(
+            report,
+            traffic=self.own_traffic.take_report(),
+            primaries=dict(primaries[:PRIMARIES_MAX]),
+        )
+        self._add_figures(report, now)
+        return report
+
+    def _add_figures(self, report: HealthReport, now: float) -> None:
+        self.traffic.add(report.traffic, now=now)
+        for name, figures in report.primaries.items():
+            self.primaries.add(name, report.node, figures, now=now)
+
     def replace_problems(
         self, others: Sequence[Problem], observed: Sequence[Problem] = ()
     ) -> HealthReport:
@@ -110,6 +140,7 @@ class ClusterHealth:
         """Replace what is known of another member."""
         if report.node == self._me:
             return
+        self._add_figures(report, now)
         host = self.hosts.get(report.node)
         if host is None:
             has_capacity = len(self.hosts) < PLOTTED_MAX

@@ -22,12 +22,16 @@ STEP_S: Final = 60.0
 
 class Ring:
     """The mean of each step's values, for the newest `span_s`. `of_peaks`: the highest value
-    instead."""
+    instead. `of_sums`: their sum instead, and 0 for a step without any."""
 
-    def __init__(self, span_s: float, *, step_s: float, of_peaks: bool = False) -> None:
+    def __init__(
+        self, span_s: float, *, step_s: float, of_peaks: bool = False, of_sums: bool = False
+    ) -> None:
         self.step_s = step_s
         self._of_peaks = of_peaks
-        self._means = array("f", [math.nan]) * int(span_s / step_s)
+        self._of_sums = of_sums
+        self._empty = 0.0 if of_sums else math.nan
+        self._means = array("f", [self._empty]) * int(span_s / step_s)
         self._newest = -1
         """The number of the newest step, counted from time 0."""
         self._count = 0
@@ -45,10 +49,13 @@ class Ring:
         step = int(now / self.step_s)
         if step != self._newest:
             for skipped in range(max(self._newest + 1, step - len(self._means) + 1), step + 1):
-                self._means[skipped % len(self._means)] = math.nan
+                self._means[skipped % len(self._means)] = self._empty
             self._newest = step
             self._count = 0
         index = step % len(self._means)
+        if self._of_sums:
+            self._means[index] += value
+            return
         before = self._means[index] if self._count else value
         self._count += 1
         mean = before + (value - before) / self._count
@@ -71,12 +78,12 @@ class Ring:
         stored_from = max(first, self._newest + 1 - size)
         stored_until = min(until, self._newest + 1)
         if stored_from >= stored_until:
-            return array("f", [math.nan]) * (until - first)
+            return array("f", [self._empty]) * (until - first)
         begin = stored_from % size
         end = (stored_until - 1) % size + 1
         means = self._means
         stored = means[begin:end] if begin < end else means[begin:] + means[:end]
-        gap = array("f", [math.nan])
+        gap = array("f", [self._empty])
         return gap * (stored_from - first) + stored + gap * (until - stored_until)
 
     def is_past(self, now: float) -> bool:

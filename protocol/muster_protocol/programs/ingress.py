@@ -15,6 +15,7 @@ import msgspec
 
 from muster_protocol.base.wire.framing import Decoder
 from muster_protocol.errors import UsageError
+from muster_protocol.programs.access_log import Limits
 from muster_protocol.programs.records import (
     INGRESS_COMMAND,
     ConfigFile,
@@ -58,6 +59,10 @@ SECOND_LISTEN_VARIABLE: Final = "MUSTER_INGRESS_SECOND_LISTEN"
 HEALTH_PATH: Final = "/.well-known/muster-ingress"
 """On the HTTP port. HAProxy answers it through Caddy, so the check fails if either hangs."""
 
+HEADER_BYTES_MAX: Final = 64 * 1024
+HEADERS_MAX: Final = 256
+"""Each open request takes two buffers of this size. Browsers send far less."""
+
 REPORT: Final = "\0ingress"
 """The key of the newest `IngressReport` in the store. A front appends a slash and its node."""
 
@@ -81,6 +86,8 @@ class Settings(Record, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """How long a request waits for a backend."""
     drain_s: Annotated[float, msgspec.Meta(ge=1, le=300)] = 10.0
     """How long a front that stops fails its health path, before it closes its ports."""
+    access_log: Limits | None = None
+    """None: no request is logged."""
 
     @property
     def health_url(self) -> str:
@@ -137,6 +144,14 @@ def settings_of(task: Task) -> Settings:
         raise UsageError(f"{SETTINGS_FILE}: {error}") from error
     check_settings(settings)
     return settings
+
+
+def has_access_log(task: Task) -> bool:
+    """False if its settings are invalid, which `check_declaration` reports."""
+    try:
+        return is_ingress(task) and settings_of(task).access_log is not None
+    except UsageError:
+        return False
 
 
 def check_settings(settings: Settings) -> None:

@@ -12,7 +12,7 @@ from muster_protocol.base import features
 from muster_protocol.programs.fronts import is_part
 from muster_protocol.programs.host_ports import binds_its_address
 from muster_protocol.programs.images import is_pinned, pushed_containers
-from muster_protocol.programs.ingress import is_issuer
+from muster_protocol.programs.ingress import has_access_log, is_issuer
 from muster_protocol.programs.options import ROWS
 from muster_protocol.programs.postgres.declaration import is_database
 from muster_protocol.programs.postgres.proxies import is_proxy
@@ -66,6 +66,7 @@ def _uses() -> Iterator[_Use]:
     yield features.ROUTE_RULES, "a route with a path", lambda p: any(x.path for x in p.routes)
     yield features.WILDCARDS, "a wildcard name", lambda p: any(map(is_wildcard, prefixes_of(p)))
     yield features.FRONTS, "the ingress on every host", _belongs_to_fronts
+    yield features.ACCESS_LOG, "--access-log", lambda p: has_access_log(p.task)
     yield features.POSTGRES, "a database", is_database
     yield features.DATABASE_PROXIES, "--proxy", is_proxy
     yield features.PINNED_IMAGES, "its image", lambda p: is_pinned(p.task)

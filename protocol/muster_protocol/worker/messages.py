@@ -5,7 +5,7 @@ connections of its own, so that a flood of log lines cannot hold up a lease.
 
     renewals   the worker sends `WorkerRenewal`, the daemon passes back `RenewalReply` and `Poke`
     logs       the daemon sends `LogsWanted`, the worker sends `LogLines` until the end,
-               or one with the `Output` of a job
+               or one with the `Output` of a job. The access log takes the same way
     agents     the worker gives the connection to a process of agents (`agents.link`). If the
                daemon `wants_scope`, the worker sends that process's `ProcessScope` first
     scope      the worker sends the present `ProcessScope` of a `process`; nothing if it has ended
@@ -27,16 +27,21 @@ and the daemon's group.
 
 from __future__ import annotations
 
+import enum
 from typing import Annotated, Final, Literal
 
 import msgspec
 
 from muster_protocol.base.wire.framing import Decoder
+from muster_protocol.programs.access_log import Request, Selection
 from muster_protocol.programs.records import ProgramName, Wall
 from muster_protocol.types import NodeId, UInt
 
 LINES_MAX: Final = 500
 """Log lines in one message."""
+
+MISSING: Final = "if it has lines, they are missing here: {}"
+"""The note on a host that does not answer."""
 
 
 class WorkerHello(msgspec.Struct, frozen=True, array_like=True):
@@ -95,12 +100,36 @@ class WorkerStatus(msgspec.Struct, frozen=True, array_like=True):
     stop_in_s: float | None = None
 
 
+Cursor = tuple[UInt, UInt]
+"""A place in the access log: the number of a file, and an offset in it."""
+
+
+class Search(msgspec.Struct, frozen=True, array_like=True):
+    """`until_wall`: 0 for no end. `requests`: search the access log instead of a program's output,
+    from the place `after` on."""
+
+    until_wall: Wall = 0.0
+    requests: Selection | None = None
+    after: Cursor = (0, 0)
+
+
+class Progress(enum.IntEnum):
+    """How far a search is."""
+
+    UNKNOWN = 0
+    """The worker's release has no searches."""
+    GOING = 1
+    DONE = 2
+    FAILED = 3
+
+
 class LogsWanted(msgspec.Struct, frozen=True, array_like=True):
     """Send the newest `last` lines of a program, of one instance or of all. With `follow`, go on.
 
     `epoch`: instead of lines, send what this instance of a job has written after its first `at`
     bytes. `containing`: search all lines, and send only those with this text. An earlier release
-    ignores that.
+    ignores that. `search`: send all lines of a time, and notes with the epoch 0 on those that are
+    missing. An earlier release sends the newest `last` lines instead.
     """
 
     name: ProgramName
@@ -111,6 +140,7 @@ class LogsWanted(msgspec.Struct, frozen=True, array_like=True):
     epoch: UInt = 0
     at: UInt = 0
     containing: str = ""
+    search: Search | None = None
 
 
 class LogLine(msgspec.Struct, frozen=True, array_like=True):
@@ -139,10 +169,18 @@ class Output(msgspec.Struct, frozen=True, array_like=True):
 
 class LogLines(msgspec.Struct, frozen=True, array_like=True):
     """Lines in their order. An empty message shows that the connection works while nothing is
-    written. An older worker sends no `output`."""
+    written. An older worker sends no `output`. `cursor`: the place after these `requests`."""
 
     lines: tuple[LogLine, ...]
     output: Output | None = None
+    progress: Progress = Progress.UNKNOWN
+    requests: tuple[Request, ...] = ()
+    cursor: Cursor = (0, 0)
+
+
+def gap_note(wall: float, text: str) -> LogLine:
+    """A note on lines that are missing."""
+    return LogLine(wall, "", 0, text, is_note=True)
 
 
 HELLOS: Final[Decoder[WorkerHello]] = Decoder(WorkerHello)

@@ -4,6 +4,7 @@ On the host nN, it listens on NETWORK.N. It writes each POST into the ledger, an
 requests after SIGTERM. `/drop` closes the connection without a response, and `/echo` upgrades it.
 `/invalid` answers with a space in a header's name. `/noted` enters the ledger, whatever its body.
 `/headers` answers with as many headers, and as many bytes of them, as the ingress promises to pass.
+`/status/500/…` answers with that status, and `/slow` after 0.3 s.
 """
 
 import hashlib
@@ -13,6 +14,7 @@ import os
 import signal
 import sys
 import threading
+import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 NAME, NETWORK, PORT, LEDGER = sys.argv[1:]
@@ -27,6 +29,14 @@ class Handler(BaseHTTPRequestHandler):
         if self.path.startswith("/drop"):
             self.do_POST()
             return
+        if self.path.startswith("/status/"):
+            status = int(self.path.split("/")[2])
+            if status >= 500:
+                print(f"Traceback: {NAME} has failed on purpose", flush=True)
+            self.wfile.write(b"HTTP/1.1 %d As asked\r\nContent-Length: 0\r\n\r\n" % status)
+            return
+        if self.path.startswith("/slow"):
+            time.sleep(0.3)
         if self.path == "/invalid":
             self.wfile.write(b"HTTP/1.1 204 OK\r\nCache-Control : no-cache\r\n\r\n")
             return

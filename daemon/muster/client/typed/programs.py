@@ -178,20 +178,31 @@ class AsyncPrograms:
         name: str,
         *,
         instance: str = "",
-        last: int = 100,
+        last: int | None = 100,
         since: float = 0.0,
         follow: bool = False,
         copy: str = "",
+        until: float = 0.0,
+        grep: str = "",
     ) -> AsyncIterator[ProgramLogItem]:
         """Iterate over a program's output from all hosts. Each item has `text`, `node` and `wall`.
 
         - `instance`: only this instance. `copy` is its earlier name.
-        - `last`: at most this many past lines.
-        - `since`: only lines after this Unix time.
+        - `last`: at most this many past lines; None for all.
+        - `since`, `until`: only lines between these Unix times.
+        - `grep`: only lines with this text.
         - `follow`: then wait for new lines, forever.
         """
         return self._client._items(
-            "programs.logs", name=name, copy=instance or copy, last=last, since=since, follow=follow
+            "programs.logs",
+            name=name,
+            copy=instance or copy,
+            last=100 if last is None else last,
+            whole=last is None,
+            since=since,
+            until=until,
+            grep=grep,
+            follow=follow,
         )
 
     def trace(

@@ -45,7 +45,10 @@ if TYPE_CHECKING:
         UpgradeResult,
     )
     from muster_protocol.control.programs import FencesResult
+    from muster_protocol.control.queues import QueuesResult
+    from muster_protocol.control.requests import RequestsItem
     from muster_protocol.control.routes import RoutesResult
+    from muster_protocol.control.sites import SitesResult
     from muster_protocol.control.store import (
         BackupItem,
         LimitResult,
@@ -383,6 +386,36 @@ class AsyncRequests:
         """List the routes, with their backends and the expiry of their certificates."""
         return await self._client.call("routes.list")
 
+    def requests(
+        self,
+        site: str = "",
+        *,
+        path: str = "",
+        statuses: tuple[str, ...] = (),
+        since: float = 0.0,
+        until: float = 0.0,
+        follow: bool = False,
+    ) -> AsyncIterator[RequestsItem]:
+        """Iterate over the access logs of all hosts in batches, as `muster requests` does."""
+        return self._client._items(
+            "routes.requests",
+            site=site,
+            path=path,
+            statuses=statuses,
+            since=since,
+            until=until,
+            follow=follow,
+        )
+
+    async def sites(
+        self, program: str = "", *, last_s: float = 86400.0, points: int = 0
+    ) -> SitesResult:
+        """Return the requests, errors and response times of routes, and the figures of
+        databases."""
+        return await self._client.call(
+            "health.sites", program=program, last_s=last_s, points=points
+        )
+
     async def variables(self, name: str = "") -> VariablesResult:
         """List the variables, with their results over time and their best values."""
         return await self._client.call("variables.list", name=name)
@@ -390,6 +423,10 @@ class AsyncRequests:
     def export_programs(self, name: str = "") -> AsyncIterator[DeclarationItem]:
         """Read the stored declarations of programs, without the contents of their secrets."""
         return self._client._items("programs.export", name=name)
+
+    async def queues(self) -> QueuesResult:
+        """List the queues, with their numbers of jobs in each state."""
+        return await self._client.call("queues.list")
 
     async def raft(self) -> RaftResult:
         """Return the state of Raft: the voters, and the progress of each."""

@@ -19,6 +19,11 @@ if TYPE_CHECKING:
 
 
 def follow(context: Context, items: Generator[Any, None, None], view: View) -> NoReturn:
+    """Show each item with a view. Errors: as `follow_with`."""
+    follow_with(items, lambda item: context.show_item(item, view))
+
+
+def follow_with(items: Generator[Any, None, None], show: Callable[[Any], None]) -> NoReturn:
     """Show each item. A daemon ends its streams before it stops, so the end of the stream means
     that the daemon has ended.
 
@@ -29,7 +34,7 @@ def follow(context: Context, items: Generator[Any, None, None], view: View) -> N
         try:
             for item in items:
                 has_items = True
-                context.show_item(item, view)
+                show(item)
         except Unreachable as error:
             if not has_items:  # there was no daemon from the beginning
                 raise

@@ -120,6 +120,12 @@ class Terminal:
         self._stdout.write(text)
         self._stdout.flush()
 
+    def write_json_lines(self, items: Sequence[msgspec.Struct]) -> None:
+        """Write many plain results at once, one in each line."""
+        text = msgspec.json.Encoder().encode_lines(items).decode()
+        is_plain = text.isascii() and "\x7f" not in text
+        self.write_bytes((text if is_plain else text.translate(_ESCAPED)).encode())
+
     def write_names(self, names: Iterable[str]) -> None:
         """Write one name a line. Scripts use them, so only a terminal gets them cleaned."""
         shown = map(clean, names) if self.is_terminal else names

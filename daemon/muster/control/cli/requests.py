@@ -11,7 +11,16 @@ from functools import partial
 from typing import TYPE_CHECKING, ParamSpec, TypeVar
 
 from muster.client.calls import is_endless
-from muster_protocol.control import backups, methods, programs, rollouts, shared, signals, store
+from muster_protocol.control import (
+    backups,
+    methods,
+    programs,
+    requests,
+    rollouts,
+    shared,
+    signals,
+    store,
+)
 from muster_protocol.control.bases import DoneResult, NoParams, Params, Result
 
 if TYPE_CHECKING:
@@ -87,6 +96,9 @@ class Requests:
         )
         self.programs_trace = stream(
             "programs.trace", programs.CallLogsParams, programs.ProgramLogItem
+        )
+        self.routes_requests = stream(
+            "routes.requests", requests.RequestsParams, requests.RequestsItem
         )
         self.store_backup = stream("store.backup", store.BackupParams, store.BackupItem)
         self.backup_store = stream("backup.store", store.SalvageParams, store.BackupItem)

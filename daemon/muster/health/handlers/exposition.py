@@ -9,6 +9,9 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Iterator
 
+Sample = tuple[tuple[str, ...], float]
+"""The values of a family's labels, and its own."""
+
 Labels = Iterable[tuple[str, str]]
 Line = tuple[str, Labels, float]
 """The suffix of the family's name ("" or "_bucket"), the labels, and the value."""

@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from muster.control.http import Page, json_page
 from muster.control.requests import bug_notice
-from muster.health.handlers.exposition import Line, exposed, number
+from muster.health.handlers import site_metrics
+from muster.health.handlers.exposition import Line, Sample, exposed, number
 from muster.health.handlers.status import ALL_VERDICTS, status_of
 from muster.health.monitor.own_lease import lease_state
 from muster.health.monitor.problems import problems_of
@@ -30,8 +31,6 @@ if TYPE_CHECKING:
     from muster.health.handlers.ports import HealthHandlerContext
     from muster.store.voter import Voter
     from muster_protocol.programs.exchange import InstanceState
-
-Sample = tuple[tuple[str, ...], float]
 
 
 @dataclass(frozen=True, slots=True)
@@ -395,6 +394,30 @@ FAMILIES: Final = (
            _group_members("cores")),
     Family("muster_group_member_memory_bytes", False, "Memory that a member of a group uses.",
            ("program", "member"), _group_members("memory_bytes")),
+    Family("muster_route_requests", True,
+           "Requests that this host's ingress has passed to a route, by the class of their status.",
+           ("route", "program", "status"), site_metrics.route_requests),
+    Family("muster_database_primary", False,
+           "1 if this host's server of a database is its primary, 0 for a standby.", ("database",),
+           site_metrics.databases(lambda each: float(each.is_primary))),
+    Family("muster_database_connections", False, "Connections of clients to this host's server.",
+           ("database",), site_metrics.databases(lambda each: each.connections)),
+    Family("muster_database_connections_max", False, "Connections that applications may have.",
+           ("database",), site_metrics.databases(lambda each: each.connections_max)),
+    Family("muster_database_size_bytes", False, "On the primary: the size of all its databases.",
+           ("database",), site_metrics.databases(lambda each: each.size_bytes)),
+    Family("muster_database_lag_bytes", False,
+           "On the primary: WAL that a streaming standby has not replayed yet.",
+           ("database", "standby"), site_metrics.standbys(lambda lag: lag.bytes)),
+    Family("muster_database_lag_seconds", False,
+           "On the primary: time until a streaming standby has replayed a recent commit.",
+           ("database", "standby"), site_metrics.standbys(lambda lag: lag.seconds)),
+    Family("muster_database_archive_age_seconds", False,
+           "On a primary with an archive: how long the oldest finished WAL segment has waited.",
+           ("database",), site_metrics.databases(lambda each: each.archive_age_s)),
+    Family("muster_database_backup_timestamp_seconds", False,
+           "On a primary with an archive: the Unix time of its newest base backup.",
+           ("database",), site_metrics.databases(lambda each: each.backup_wall)),
     Family("muster_local_health", False,
            "Lifeguard's local health score: 0 if this node's probes are answered in time, higher "
            "if not.", (), _local_health),
@@ -437,20 +460,20 @@ FAMILIES: Final = (
 
 @dataclass(frozen=True, slots=True)
 class HistogramFamily:
-    """One histogram of durations: its name, its meaning, and the function that reads it. `read`
-    returns None if this node does not measure the duration."""
+    """One histogram of durations: its name, its meaning, and the function that reads its lines."""
 
     name: str
     help: str
-    read: Callable[[HealthHandlerContext], Histogram | None]
+    read: Callable[[HealthHandlerContext], Iterable[Line]]
+    labels: tuple[str, ...] = ()
 
 
 def _voter_seconds(
     read: Callable[[Voter], Histogram],
-) -> Callable[[HealthHandlerContext], Histogram | None]:
-    def histogram(node: HealthHandlerContext) -> Histogram | None:
+) -> Callable[[HealthHandlerContext], Iterable[Line]]:
+    def histogram(node: HealthHandlerContext) -> Iterable[Line]:
         voter = _voter_of(node)
-        return None if voter is None else read(voter)
+        return () if voter is None else buckets(read(voter))
 
     return histogram
 
@@ -465,10 +488,14 @@ HISTOGRAMS: Final = (
                     _voter_seconds(lambda voter: voter.proposals.commit_seconds)),
     HistogramFamily("muster_loop_lag_seconds",
                     "How late the event loop runs its timers, measured once a second.",
-                    lambda node: node.loop_lag.seconds),
+                    lambda node: buckets(node.loop_lag.seconds)),
     HistogramFamily("muster_loop_turn_seconds",
                     "How long one turn of the event loop takes. Every task waits meanwhile.",
-                    lambda node: node.loop_lag.turns.seconds),
+                    lambda node: buckets(node.loop_lag.turns.seconds)),
+    HistogramFamily("muster_route_response_seconds",
+                    "Time from a request's arrival at this host's ingress until its backend's "
+                    "response begins. The sum is an estimate.",
+                    site_metrics.route_seconds, ("route", "program")),
 )  # fmt: skip
 
 
@@ -485,8 +512,7 @@ def metrics_text(node: HealthHandlerContext) -> str:
 
 def _exposed(family: Family | HistogramFamily, node: HealthHandlerContext) -> list[str]:
     if isinstance(family, HistogramFamily):
-        buckets = _buckets(family.read(node))
-        return list(exposed(family.name, "histogram", family.help, buckets))
+        return list(exposed(family.name, "histogram", family.help, family.read(node)))
     name = f"{family.name}_total" if family.is_counter else family.name
     samples = [
         ("", zip(family.labels, labels, strict=True), value) for labels, value in family.read(node)
@@ -494,9 +520,7 @@ def _exposed(family: Family | HistogramFamily, node: HealthHandlerContext) -> li
     return list(exposed(name, family.kind, family.help, samples))
 
 
-def _buckets(histogram: Histogram | None) -> Iterator[Line]:
-    if histogram is None:
-        return
+def buckets(histogram: Histogram) -> Iterator[Line]:
     count = 0
     for bound, count in histogram.cumulative():
         yield "_bucket", [("le", number(bound))], count

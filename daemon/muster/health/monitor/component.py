@@ -25,6 +25,7 @@ from muster.runtime.agent import Agent
 from muster.runtime.directives import Sensed
 from muster.runtime.sensors import Sensor, at_polls
 from muster.runtime.supervisor import AgentSpec
+from muster_protocol.base import features
 from muster_protocol.base.wire.membership import PRESENT, MemberState
 from muster_protocol.effects import Effect, Emit, Notify
 from muster_protocol.health.cluster_health import ClusterHealth, HealthReport, Problems
@@ -46,6 +47,9 @@ READ_INTERVAL_S: Final = 10.0
 
 REPEAT_INTERVAL_S: Final = 1.5
 """A report with an error is repeated so often, so that a host that returns soon hears of it."""
+
+FIGURES: Final = ("traffic", "primaries")
+"""A report has these fields only if they are not empty."""
 
 BUSY_UTILISATION: Final = 0.5
 """From this fraction of its time on, a busy agent has a vital sign of its own."""
@@ -113,9 +117,9 @@ def spec(node: HealthContext) -> AgentSpec:
         if (swim := node.swim()) is not None:
             signs |= losses.read(swim.links())
         found = (*await slow.read(), *checks.problems())
-        return Reading(
-            signs, found, tuple(own_problems(node)), limits_of(node.config.health.limits)
-        )
+        limits = limits_of(node.config.health.limits)
+        may_send_figures = features.SITE_FIGURES.in_cluster(node.cluster_version())
+        return Reading(signs, found, tuple(own_problems(node)), limits, may_send_figures)
 
     async def follow_outages() -> Outages:
         found = (*await slow.follow_outages(), *checks.problems())
@@ -144,6 +148,7 @@ class Reading(msgspec.Struct, frozen=True):
     found: tuple[Problem, ...] = ()
     seen: tuple[Problem, ...] = ()
     limits: dict[str, float] = {}
+    may_send_figures: bool = False
 
 
 class Outages(msgspec.Struct, frozen=True):
@@ -250,7 +255,10 @@ class HealthMonitor(Agent):
         present = [member.id for member in members if member.state in PRESENT]
         self.cluster.forget_absent(known, present, now=now)
         self._publish()
-        return state, (*_announced(before, self.cluster.own_problems()), self._send(report))
+        with_figures = self.cluster.with_figures(report, now=now)
+        sent = self._send(with_figures if reading.may_send_figures else report)
+        self._report = report  # the members would count its requests again
+        return state, (*_announced(before, self.cluster.own_problems()), sent)
 
     def _report_outages(self, state: Any, outages: Outages, _context: ActionContext) -> Result:
         """Send the last report again, with the present problems."""
@@ -286,6 +294,7 @@ class HealthMonitor(Agent):
         elif self._has_error.is_set():
             self._has_error = trio.Event()
         data = msgspec.to_builtins(report)
+        data = {key: value for key, value in data.items() if value or key not in FIGURES}
         return Emit(VITALS_REPORTED, data, report.node, Scope.CLUSTER, Priority.LOW)
 
 

@@ -156,6 +156,7 @@ class SlowProblems:
             *problems_of_programs(overview, wall=wall, failed=failed, stopped=stopped, names=names),
             *missed_targets(overview, self._known(), wall=wall),
             *route_problems(overview, self._known(), wall=wall),
+            *self._of_traffic(overview),
             *database_problems(overview, names, self._known(), wall=wall),
             *self._capacity.read(overview),
             *self._of_leases(overview),
@@ -164,6 +165,14 @@ class SlowProblems:
             *self._node.blob_problems,
         )
         return self._downtime.escalated(problems, overview, now=clock.now(), wall=wall)
+
+    def _of_traffic(self, overview: Overview) -> Iterator[Problem]:
+        """A route without a backend has a problem of its own."""
+        if (health := self._node.health_monitor()) is not None:
+            clock = self._node.clock
+            routes = [(each.route.prefix, each.program) for each in overview.routes if each.nodes]
+            traffic = health.cluster.traffic
+            yield from traffic.problems(routes, self._known(), now=clock.now(), wall=clock.wall())
 
     def _of_leases(self, overview: Overview) -> Iterator[Problem]:
         node = self._node

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from muster.control.cli.context import Command, Context, Exit
-from muster.control.cli.parser import Misused, Parser, Verbs, seconds
+from muster.control.cli.parser import Misused, Parser, Verbs, seconds, size
 from muster.scheduler.commands.option_values import (
     names,
     networks,
@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     import argparse
     from collections.abc import Sequence
 
+    from muster_protocol.programs.access_log import Limits
     from muster_protocol.programs.ingress import Settings
     from muster_protocol.programs.records import Program
 
@@ -46,6 +47,9 @@ def _arguments(parser: Parser) -> None:
         "--everywhere",
         action="store_true",
         help="serve on each host, behind several DNS records, a load balancer or --address",
+    )
+    enable.add_argument(
+        "--access-log", action="store_true", help="log each request, for muster requests"
     )
     options: dict[str, tuple[str, str, dict[str, Any]]] = {
         "address": (
@@ -99,6 +103,8 @@ def _arguments(parser: Parser) -> None:
             {"type": seconds},
         ),
         "wait": ("T", "how long a request waits for a backend (default: 2m)", {"type": seconds}),
+        "access-log-keep": ("AGE", "how long requests are kept (default: 7d)", {"type": _age}),
+        "access-log-size": ("SIZE", "the most that a host keeps (default: 2G)", {"type": size}),
         "http-port": ("PORT", "port for HTTP (default: 80)", {"type": port_number}),
         "https-port": ("PORT", "port for HTTPS (default: 443)", {"type": port_number}),
         "user": ("U", "run as this user (default: muster-ingress)", {}),
@@ -109,6 +115,12 @@ def _arguments(parser: Parser) -> None:
     enable.add_argument(
         "--replace", action="store_true", help="change the ingress to only these options"
     )
+
+
+def _age(text: str) -> float:
+    from muster_protocol.programs.access_log import KEEP_MAX_S
+
+    return seconds(text, longest_s=KEEP_MAX_S)
 
 
 def _run(args: argparse.Namespace, context: Context) -> int:
@@ -173,10 +185,24 @@ def _settings(args: argparse.Namespace, address: str) -> Settings:
     settings = ingress.Settings(
         listen=_listen(args, address),
         internal=tuple(args.internal or ()),
+        access_log=_log_limits(args),
         **{key: value for key, value in given.items() if value},
     )
     ingress.check_settings(settings)
     return settings
+
+
+def _log_limits(args: argparse.Namespace) -> Limits | None:
+    from muster_protocol.programs.access_log import BYTES_MIN, KEEP_MIN_S, Limits
+
+    options = {"keep_s": args.access_log_keep, "bytes_max": args.access_log_size}
+    given = {key: value for key, value in options.items() if value is not None}
+    if given and not args.access_log:
+        raise UsageError("--access-log-keep and --access-log-size need --access-log")
+    limits = Limits(**given)
+    if limits.keep_s < KEEP_MIN_S or limits.bytes_max < BYTES_MIN:
+        raise UsageError("--access-log-keep is at least 1h, and --access-log-size at least 1M")
+    return limits if args.access_log else None
 
 
 def _listen(args: argparse.Namespace, address: str) -> str:

@@ -71,11 +71,15 @@ class Place:
 
     def is_archive_late(self, *, wall: float, delay_s: float = ARCHIVE_DELAY_MAX_S) -> bool:
         """Whether a WAL segment has waited for `archive_command` for too long."""
+        return self.archive_age_s(wall) > delay_s and self._may_archive()
+
+    def archive_age_s(self, wall: float) -> float:
+        """How long the oldest segment has waited for `archive_command`; 0 if none waits."""
         with contextlib.suppress(FileNotFoundError):  # it was archived meanwhile
             for oldest in self.waiting_segments()[:1]:
                 ready = self.data / f"pg_wal/archive_status/{oldest}.ready"
-                return wall - ready.stat().st_mtime > delay_s and self._may_archive()
-        return False
+                return max(wall - ready.stat().st_mtime, 0.0)
+        return 0.0
 
     def _may_archive(self) -> bool:
         """A recovery leaves `.ready` files even while archiving is off. These retain no WAL."""

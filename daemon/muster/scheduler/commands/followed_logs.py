@@ -49,7 +49,7 @@ class FollowedLogs:
     def _rest(self) -> dict[str, Any]:
         if self._first is not None:
             since = max(self._first, max(self._newest.values()) - OVERLAP_S)
-        elif self._params["last"]:
+        elif self._params["last"] or self._params.get("whole"):
             return {}
         else:
             since = max(self._began, self._params["since"])

@@ -508,11 +508,13 @@ def _changes(result: PutResult) -> str:
     return f": {', '.join(options)}{_restarts(result)}"
 
 
-def log_line(item: ProgramLogItem) -> list[Block]:
-    """A line with its time, host, key and call."""
+def log_line(item: ProgramLogItem, *, has_dates: bool = False) -> list[Block]:
+    """A line with its time, host, key and call. `has_dates`: with its date, unless it is today."""
     from muster_protocol.agents.traces import label
 
-    when = time.strftime("%H:%M:%S", time.localtime(item.wall))
+    then = time.localtime(item.wall)
+    is_dated = has_dates and then[:3] != time.localtime()[:3]
+    when = time.strftime("%Y-%m-%d %H:%M:%S" if is_dated else "%H:%M:%S", then)
     where = f"{item.node} {item.program}" if item.program and item.epoch else item.node
     line = f"{when} {where}  {label(item.key, item.trace_id)}{item.text.expandtabs(8)}"
     return [Styled(line, "dim") if item.is_note else line]

@@ -11,18 +11,19 @@ name.
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import AsyncGenerator, Awaitable, Callable, Container
+import math
+from collections import Counter, deque
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing, suppress
 from typing import TYPE_CHECKING, Final
 
 import trio
 from msgspec.structs import replace
 
+from muster.scheduler.handlers.host_searches import ReadReplies, hosts_of, merged, search_host
 from muster.store.handlers.stored_records import StoredRecords, require_feature
 from muster_protocol.agents.log_labels import unlabelled
 from muster_protocol.base import features
-from muster_protocol.base.wire.membership import MemberState
 from muster_protocol.control.programs import ProgramLogItem, ProgramLogsParams
 from muster_protocol.errors import MusterError, Refused, UsageError
 from muster_protocol.programs.last_lines import LAST_LINES_RECORDS, lines_key
@@ -31,7 +32,7 @@ from muster_protocol.programs.overlap import labels_of, member_in, migrations_of
 from muster_protocol.programs.records import DECODERS, PROGRAMS
 from muster_protocol.scheduler.stored import no_program
 from muster_protocol.types import NodeId
-from muster_protocol.worker.messages import LogLine, LogsWanted
+from muster_protocol.worker.messages import MISSING, LogLine, LogsWanted, Progress, Search, gap_note
 
 if TYPE_CHECKING:
     from muster.scheduler.handlers.ports import ProgramHandlerContext
@@ -44,6 +45,8 @@ WAITING_MAX: Final = 100
 
 LINES_MAX: Final = 100_000
 """The most lines for which `LogsWanted` can ask."""
+
+OLD_WORKER: Final = "its worker is of an earlier release, and has sent no earlier lines"
 
 ReadLogs = Callable[[NodeId, LogsWanted], AsyncGenerator[LogLine]]
 """Reads a program's output on one host. Errors: Refused if that host runs no programs; other
@@ -62,7 +65,7 @@ class ProgramLogs:
         self._prefix = f"{params.member}: " if params.member else ""
         self._prefixes = tuple(f"{x}: " for x in labels_of(params.member)) if params.member else ""
         """A member's log includes the lines of its candidate and its old version, with labels."""
-        self._searched = self._prefix
+        self._searched = params.grep or self._prefix
         """Hosts send only the lines that contain this."""
         self._newest: dict[NodeId, float] = {}
         """The time of the newest line of each host."""
@@ -78,16 +81,79 @@ class ProgramLogs:
         collected = list[ProgramLogItem]()
         exists = await self._find_declaration()
         async with trio.open_nursery() as nursery:
-            for node in self._nodes():
+            for node in hosts_of(self._node):
                 nursery.start_soon(self._read_newest, node, collected)
         if self._first_epoch:  # the store has just answered
             with suppress(Refused):  # the hosts' lines need no quorum
-                collected += await self._stored(but=self._newest)
+                collected += await self._stored(lambda node: node not in self._newest)
         lines = self._in_order([item for item in collected if item.epoch])
         if not exists and not lines:
             raise no_program(params.name)
         missing = [item for item in collected if not item.epoch]
         return (lines[-params.last :] if params.last else []) + missing
+
+    async def matching(self, read: ReadReplies) -> AsyncGenerator[ProgramLogItem]:
+        """All wanted lines until now, or the newest of them, with notes on those that are missing.
+        Errors: as `past`."""
+        params = self._params
+        if params.follow and params.until:
+            raise UsageError("`follow` has no end: leave out `until`")
+        is_known = await self._find_declaration()
+        newest = deque[ProgramLogItem](maxlen=params.last)
+        notes = []
+        sources = (self._search_host(node, read) for node in hosts_of(self._node))
+        async with aclosing(merged(sources)) as batches:
+            async for batch in batches:
+                for item in self._in_order(batch):
+                    is_known = is_known or bool(item.epoch)
+                    if not item.epoch:
+                        notes.append(item)
+                    elif params.whole:
+                        yield item
+                    else:
+                        newest.append(item)
+        if not (is_known or notes):
+            raise no_program(params.name)
+        for item in (*newest, *notes):
+            yield item
+
+    async def _search_host(
+        self, node: NodeId, read: ReadReplies
+    ) -> AsyncGenerator[list[ProgramLogItem]]:
+        params = self._params
+        name = self._node.names().get(node, node[:8])
+        wanted = LogsWanted(
+            params.name,
+            params.copy,
+            LINES_MAX,
+            params.since,
+            containing=self._searched,
+            search=Search(params.until),
+        )
+        count = 0
+        oldest = math.inf
+        progress = Progress.DONE
+        async with aclosing(search_host(read(node, wanted), self._node.clock)) as replies:
+            async for reply in replies:
+                progress = reply.progress
+                lines = [line for line in reply.lines if line.epoch]
+                items = [_item(name, line) for line in reply.lines if not line.epoch]
+                if lines:
+                    count += len(lines)
+                    oldest = min(oldest, lines[0].wall)
+                    self._newest[node] = lines[-1].wall
+                if progress is Progress.FAILED:
+                    self._failures[node] = 2
+                    items += await self._stored_of(node) if not count else ()
+                yield [*items, *filter(None, (self._shown(name, line) for line in lines))]
+        if progress is Progress.UNKNOWN and count >= LINES_MAX:
+            yield [_item(name, gap_note(oldest, OLD_WORKER))]
+
+    async def _stored_of(self, node: NodeId) -> list[ProgramLogItem]:
+        if self._first_epoch:  # the store has just answered
+            with suppress(Refused):
+                return await self._stored(lambda each: each == node)
+        return []
 
     async def of_failures(self) -> list[ProgramLogItem]:
         """The stored last lines of the newest failures. Errors: Refused, UsageError."""
@@ -98,13 +164,13 @@ class ProgramLogs:
             raise no_program(self._params.name)
         return (await self._stored())[-self._params.last :] if self._params.last else []
 
-    async def _stored(self, but: Container[str] = ()) -> list[ProgramLogItem]:
-        """The wanted lines in the store, except those of these nodes. Errors: Refused."""
+    async def _stored(self, is_of: Callable[[str], bool] = lambda _: True) -> list[ProgramLogItem]:
+        """The wanted lines in the store, of all nodes or some. Errors: Refused."""
         params = self._params
         found = {}  # a member's line may also be in the record of its group
         for entry in await StoredRecords(self._node).list_prefix(lines_key(params.name)):
             record = LAST_LINES_RECORDS.decode(entry.value)
-            if record.node in but or params.copy not in ("", record.slot):
+            if not is_of(record.node) or params.copy not in ("", record.slot):
                 continue
             for each in record.lines:
                 line = LogLine(each.wall, record.slot, record.epoch, each.text, each.is_note)
@@ -120,10 +186,13 @@ class ProgramLogs:
 
     def _shown(self, host: str, line: LogLine) -> ProgramLogItem | None:
         """A line as the client gets it; None if it is not wanted."""
-        is_dropped = (self._params.quiet and line.is_note) or line.epoch < self._first_epoch
-        if is_dropped or not line.text.startswith(self._prefixes):
+        params = self._params
+        is_dropped = (params.quiet and line.is_note) or line.epoch < self._first_epoch
+        if is_dropped or 0 < params.until < line.wall or not line.text.startswith(self._prefixes):
             return None
-        return _item(host, unlabelled(replace(line, text=line.text.removeprefix(self._prefix))))
+        line = unlabelled(replace(line, text=line.text.removeprefix(self._prefix)))
+        has_text = any(params.grep in each for each in (line.text, line.key, line.trace_id))
+        return _item(host, line) if has_text else None
 
     async def search(self, text: str, silent: dict[NodeId, None]) -> list[ProgramLogItem]:
         """All lines that contain a text. `silent`: hosts that are not asked. Those that do not
@@ -138,7 +207,7 @@ class ProgramLogs:
         await self._find_declaration()
         wanted = LogsWanted(self._params.name, "", LINES_MAX, self._params.since, containing=text)
         async with trio.open_nursery() as nursery:
-            for node in self._nodes():
+            for node in hosts_of(self._node):
                 if node not in silent:
                     nursery.start_soon(self._read_host, node, wanted, take)
         silent.update(dict.fromkeys(self._failures))
@@ -179,7 +248,7 @@ class ProgramLogs:
             find_member(self._params.name, task, member_in(self._params.member))
             servers = starting_first(task)
             if servers and self._params.member in (*servers, *migrations_of(task)):
-                self._searched = self._params.member
+                self._searched = self._params.grep or self._params.member
         return entry is not None
 
     async def new(self, nursery: trio.Nursery) -> AsyncGenerator[ProgramLogItem]:
@@ -219,20 +288,13 @@ class ProgramLogs:
             try:
                 async with trio.open_nursery() as nursery:
                     while True:
-                        for node in self._nodes():
+                        for node in hosts_of(self._node):
                             if node not in reading:
                                 reading[node] = None
                                 nursery.start_soon(follow_host, node)
                         await self._node.clock.sleep(HOSTS_POLL_INTERVAL_S)
             except Exception as error:  # noqa: BLE001 (it ends the request, not the daemon)
                 errors.append(error)
-
-    def _nodes(self) -> list[NodeId]:
-        """This node and all members. A note names those that are down: they may have lines, too."""
-        members = [
-            member.id for member in self._node.members() if member.state is not MemberState.LEFT
-        ]
-        return list(dict.fromkeys([self._node.me, *members]))
 
     async def _read_host(
         self,
@@ -259,9 +321,7 @@ class ProgramLogs:
             # note only after the second failure.
             self._failures[node] += 1 if wanted.follow else 2
             if self._failures[node] == 2:
-                wall = self._node.clock.wall()
-                text = f"if it has lines, they are missing here: {error}"
-                await on_item(_item(name, LogLine(wall, "", 0, text, is_note=True)))
+                await on_item(_item(name, gap_note(self._node.clock.wall(), MISSING.format(error))))
         return sent
 
 

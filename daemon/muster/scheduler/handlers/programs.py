@@ -8,6 +8,7 @@ The leader sees the change and does the rest. What runs where, the leader alone 
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable, Collection
+from contextlib import aclosing
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -137,9 +138,15 @@ class ProgramHandlers(LeaderHandlers):
     async def programs_logs(
         self, params: p.ProgramLogsParams, _caller: Caller
     ) -> AsyncGenerator[p.ProgramLogItem]:
-        logs = ProgramLogs(self._node, worker_link_of(self._node).logs, params)
-        for item in await (logs.of_failures() if params.failed else logs.past()):
-            yield item
+        link = worker_link_of(self._node)
+        logs = ProgramLogs(self._node, link.logs, params)
+        if (params.whole or params.until or params.grep) and not params.failed:
+            async with aclosing(logs.matching(link.log_replies)) as items:
+                async for item in items:
+                    yield item
+        else:
+            for item in await (logs.of_failures() if params.failed else logs.past()):
+                yield item
         if params.follow:
             async for item in logs.new(self._nursery):
                 yield item

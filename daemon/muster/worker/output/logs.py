@@ -2,8 +2,9 @@
 
 Each program has two files, NAME and the older NAME~, of `FILE_BYTES_MAX` each. The files of all
 programs have `TOTAL_BYTES_MAX`. The worker does not learn that a program was removed, so it deletes
-the oldest files first. A line has its time, the instance that wrote it, and a marker, `>` for the
-program's own lines and `!` for notes of this worker:
+the oldest files first. An empty NAME~ stays, whose time tells readers what is missing. A line has
+its time, the instance that wrote it, and a marker, `>` for the program's own lines and `!` for
+notes of this worker:
 
     1734567890.123456 42 0 > GET /index.html 200
     1734567893.456789 42 0 ! ended with exit code 1
@@ -13,7 +14,7 @@ No two lines have the same time, so that a reader can go on after any of them.
 **A slow disk must not cost the lease, and must not hold up a program.** So a thread writes the
 lines of all programs together, `FLUSH_DELAY_S` after the first of them. If too much waits for the
 disk, the oldest lines are dropped, and a note says how much is missing. `job_output` passes on
-every byte.
+every byte, and `log_readers` reads the files.
 """
 
 from __future__ import annotations
@@ -21,10 +22,10 @@ from __future__ import annotations
 import contextlib
 import os
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
-from typing import BinaryIO, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import trio
 from trio.abc import ReceiveStream
@@ -32,10 +33,8 @@ from trio.abc import ReceiveStream
 from muster.base.logs import Logger
 from muster.base.world import Clock, Offload
 from muster.worker.output.job_output import JobOutput
-from muster_protocol.agents.log_labels import unlabelled
 from muster_protocol.agents.traces import STORED_LABEL
 from muster_protocol.programs.exchange import RunInstance
-from muster_protocol.worker.messages import LogLine
 
 FILE_BYTES_MAX: Final = 10_000_000
 FLUSH_DELAY_S: Final = 0.1
@@ -60,7 +59,6 @@ REPEATED_LINES: Final = 5
 """So many lines of the member that has failed its group come last. `muster run` shows the last
 lines of a program that fails, and the other members write while they stop."""
 
-BLOCK_BYTES: Final = 64 * 1024
 TOTAL_BYTES_MAX: Final = 1_000_000_000
 RETENTION_S: Final = 30 * 86_400.0
 """When a program has written nothing for this time, its output is deleted."""
@@ -322,7 +320,7 @@ def _write(directory: Path, waiting: Mapping[str, _Buffer]) -> None:
         path = directory / name
         lines = buffer.stamped()
         if path.exists() and path.stat().st_size + len(lines) > FILE_BYTES_MAX:
-            path.replace(_older(path))
+            path.replace(older(path))
         with path.open("ab") as file:
             file.write(lines)
 
@@ -334,131 +332,24 @@ def _delete_old(
     thread."""
     total = 0
     old = {}
+    surplus = []
     with contextlib.suppress(OSError):  # a disk with errors: the next write reports it
         files = [(path.stat(), path) for path in directory.iterdir()]
         for stat, path in sorted(files, key=lambda file: file[0].st_mtime, reverse=True):
             total += stat.st_size
             if stat.st_mtime < wall - RETENTION_S:
                 old[path] = old_since.get(path, now)
-            if total > TOTAL_BYTES_MAX or now - old.get(path, now) >= CLOCK_GRACE_S:
+            if now - old.get(path, now) >= CLOCK_GRACE_S:
                 path.unlink()
+            elif total > TOTAL_BYTES_MAX and stat.st_size:
+                surplus.append((path, stat.st_mtime))
+        for path, written in reversed(surplus):
+            emptied = path.replace(older(path.with_name(path.name.removesuffix("~"))))
+            os.truncate(emptied, 0)
+            os.utime(emptied, (written, written))
     return old
 
 
-def _older(path: Path) -> Path:
+def older(path: Path) -> Path:
     """The file with the lines before those in `path`. No program's name has this character."""
     return path.with_name(f"{path.name}~")
-
-
-class Tail:
-    """Reads a program's lines, from the newest ones on. All methods block."""
-
-    def __init__(self, directory: Path, name: str, last: int, containing: str = "") -> None:
-        """Begin with the newest `last` lines that contain a text, or a little earlier."""
-        self._containing = containing.encode()
-        self._path = directory / name
-        self._file: BinaryIO | None = None
-        missing = last
-        for path in (self._path, _older(self._path)):
-            with contextlib.suppress(FileNotFoundError):
-                file = path.open("rb")
-                if containing:
-                    missing = _seek_matches(file, missing, self._containing)
-                else:
-                    missing = _seek_lines(file, missing)
-                if self._file is not None:
-                    self._file.close()
-                self._file = file
-            if not missing:
-                return
-
-    def more(self) -> list[LogLine] | None:
-        """Some more lines; None at the end, for now."""
-        is_rotated = self._file is None or self._has_older_name(self._file)
-        lines = self._next_block()
-        if lines is None and is_rotated:
-            # If another file has the older name by now, nobody has read that one.
-            is_late = self._file is not None and not _is_at(self._file, _older(self._path))
-            self.close()
-            with contextlib.suppress(FileNotFoundError):
-                self._file = self._path.open("rb")
-            lines = self._next_block()
-            if lines and is_late:
-                note = "lines are missing here: they came faster than they were read"
-                first = lines[0]
-                lines.insert(0, LogLine(first.wall, first.slot, first.epoch, note, is_note=True))
-        return lines
-
-    def close(self) -> None:
-        """Close the file."""
-        if self._file is not None:
-            self._file.close()
-            self._file = None
-
-    def _has_older_name(self, file: BinaryIO) -> bool:
-        """Whether no more lines come to this file, because there is a newer one."""
-        return self._path.exists() and not _is_at(file, self._path)
-
-    def _next_block(self) -> list[LogLine] | None:
-        if self._file is None:
-            return None
-        data = self._file.read(BLOCK_BYTES)
-        complete_bytes = data.rfind(b"\n") + 1
-        self._file.seek(complete_bytes - len(data), os.SEEK_CUR)
-        if not complete_bytes:
-            return None
-        parts = data[:complete_bytes].split(b"\n") if self._containing in data else []
-        return [line for part in parts if self._containing in part for line in _parsed(part)]
-
-
-def _is_at(file: BinaryIO, path: Path) -> bool:
-    """Whether the file still has this name."""
-    try:
-        return os.path.samestat(os.fstat(file.fileno()), path.stat())
-    except FileNotFoundError:
-        return False
-
-
-def _seek_lines(file: BinaryIO, count: int) -> int:
-    """Go to where the last `count` lines begin. Returns how many lines the file has too few."""
-    start = file.seek(0, os.SEEK_END)
-    while start:
-        size = min(start, BLOCK_BYTES)
-        start = file.seek(start - size)
-        block = file.read(size)
-        surplus = block.count(b"\n") - count
-        if surplus > 0:
-            at = 0
-            for _ in range(surplus):
-                at = block.index(b"\n", at) + 1
-            file.seek(start + at)
-            return 0
-        count = -surplus
-    file.seek(0)
-    return count
-
-
-def _seek_matches(file: BinaryIO, count: int, text: bytes) -> int:
-    """Go to where the last lines with this text begin. It goes back by whole blocks."""
-    end = file.seek(0, os.SEEK_END)
-    while end and count > 0:
-        start = file.seek(max(0, end - BLOCK_BYTES))
-        block = file.read(end - start)
-        first = block.find(b"\n", 0, -1) + 1 if start else 0
-        count -= sum(text in line for line in block[first:].split(b"\n"))
-        end = file.seek(start + first)
-    return max(0, count)
-
-
-def _parsed(line: bytes) -> Iterator[LogLine]:
-    """One line of a file. Nothing if it is damaged, as after a power failure."""
-    with contextlib.suppress(ValueError):
-        wall, epoch, slot, marker, text = line.split(b" ", 4)
-        parsed = LogLine(
-            wall=float(wall),
-            slot=slot.decode(),
-            epoch=int(epoch),
-            text=text.decode(errors="replace"),
-            is_note=marker == NOTE,
-        )
-        yield unlabelled(parsed)

@@ -46,20 +46,23 @@ ROLES = ["view", "use", "deploy", "admin"]
 # result is filtered. "named": for the name in the request. "all": only without a pattern.
 NEEDS = {
     ("view", "any"): """whoami status members version partition raft topology upgrade events alerts
-        programs.balance programs.names routes.list failover states.usage""",
+        programs.balance programs.names routes.list failover states.usage health.sites
+        queues.list""",
     ("view", "named"): """programs.list programs.explain programs.history programs.moves
         programs.removed-folders
         programs.data volumes.snapshots blobs.list variables.list postgres.list patroni.report
         patroni.confirm patroni.entry patroni.tunnel patroni.secrets patroni.keys patroni.write
-        patroni.repository""",
+        patroni.repository patroni.figures""",
     ("view", "all"): """info agents discovery keys votes debug.metrics hosts.fences health
         health.history health.performance postgres.versions""",
     ("use", "any"): """leases.open leases.renew leases.end queues.vouch signals.tail
-        ingress.backends ingress.report ingress.publish ingress.published blobs.open""",
+        ingress.backends ingress.report ingress.publish ingress.published blobs.open
+        ingress.traffic""",
     ("use", "named"): """kv.get kv.put kv.delete kv.list kv.watch kv.transact kv.delete-prefix
         leases.put locks.take locks.give locks.list shared shared.read shared.put shared.remove
         shared.count shared.rivals programs.call programs.agents programs.state programs.entries
         states.export states.query signals.send votes.ask votes.end""",
+    ("deploy", "any"): "routes.requests",
     ("deploy", "named"): """programs.put programs.start programs.restart programs.rollback
         programs.logs programs.output programs.sync programs.trace programs.export volumes.retain
         states.migrate blobs.pin blobs.prepare blobs.replicate blobs.locate""",
@@ -216,7 +219,9 @@ SAMPLES = {
     "database": "shop",
     "sha256": "0" * 64,
     "signs": ["cpu"],
-    **{field: {} for field in ("sealed", "secrets", "states", "entries", "report")},
+    **{field: {} for field in ("sealed", "secrets", "states", "entries", "report", "routes")},
+    "batch": "a",
+    "figures": {"is_primary": True, "connections": 0, "connections_max": 1},
 }
 
 

@@ -257,7 +257,9 @@ def test_lost_writes_stand_out_for_a_day_also_after_another_move() -> None:
 
 
 def test_the_columns_of_calls_appear_only_with_calls() -> None:
-    assert "Usage Name Restarts shop" in text(healthy())
+    assert "Median" not in text(healthy())
+    restarted = replace(a_program("a", ""), copies=[replace(RUNS, restarts=1)])
+    assert "Calls and restarts Name Restarts a 1" in text(with_rows(restarted))
     assert "Median" in text(with_rows(replace(a_program("a", ""), copies=[replace(RUNS, calls=1)])))
 
 
@@ -308,6 +310,7 @@ async def test_many_browsers_and_unknown_names_cost_no_further_requests(
     for query in ("program=nothing", "program=%ff%00", "program=shop/db&&="):
         assert (await cache.get(source, query)).status == 404
     assert b"a host does not answer" in (await cache.get(source, "program=shop")).body
+    assert source.asked.pop("health.sites") == 2, "once more for the program's own routes"
     assert set(source.asked.values()) == {1}
     autojump_clock.jump(CACHE_TTL_S)
     del source.replies["programs.list"]

@@ -52,6 +52,7 @@ def haproxy(directory: Path) -> Iterator[int]:
     entries |= {"part:a/api/": "yes", "thumbprint": "t", **network_entries(LISTS, PROXIES)}
     lines = "".join(f"0{key} {value}\n" for key, value in entries.items())
     (directory / MAP_FILE).write_text(INITIAL_MAP + lines)
+    (directory / config.TIMES_FILE).write_text(config.TIMES_MAP)
     with (
         socket.create_server(("127.0.0.1", 0)) as ask,
         socket.create_server(("127.0.0.1", 0)) as web,

@@ -22,6 +22,7 @@ import trio.testing
 from muster.base.logs import make_logger
 from muster.base.world import ThreadOffload, TrioClock
 from muster.runtime.lines import Frames
+from muster.worker.output.access_log import AccessLog
 from muster.worker.output.logs import Logs
 from muster.worker.server import SOCKET_POLL_INTERVAL_S, Server, listen
 from muster.worker.volumes.volumes import receive_socket
@@ -60,7 +61,9 @@ class Talk:
         offload = ThreadOffload()
         logger = make_logger(wall=clock.wall, stream=self.log_text)
         logs = Logs(path.parent / "output", clock=clock, offload=offload, logger=logger)
+        requests = path.parent / "requests"
         self.server = Server(
+            access_log=AccessLog(requests, node="n1", clock=clock, offload=offload, logger=logger),
             clock=clock,
             logger=logger,
             offload=offload,

@@ -54,6 +54,8 @@ class LogsQuery(Named, frozen=True, kw_only=True):
     since: Since = 0.0
     last: Last = 100
     member: Annotated[str, msgspec.Meta(description="Only this member of a group.")] = ""
+    until: Annotated[float, msgspec.Meta(ge=0, description="Only up to this Unix time.")] = 0.0
+    grep: Annotated[str, msgspec.Meta(description="Only lines with this text.")] = ""
 
 
 class LogsStreamQuery(LogsQuery, frozen=True, kw_only=True):
@@ -77,7 +79,7 @@ async def get_program(request: Incoming[Named, None]) -> ProgramRow:
 
 def _fields(query: LogsQuery) -> dict[str, Any]:
     fields = {"name": query.name, "copy": query.instance, "since": query.since, "last": query.last}
-    return fields | ({"member": query.member} if query.member else {})
+    return fields | {"member": query.member, "until": query.until, "grep": query.grep}
 
 
 async def get_logs(request: Incoming[LogsQuery, None]) -> Logs:

@@ -46,7 +46,10 @@ if TYPE_CHECKING:
         UpgradeResult,
     )
     from muster_protocol.control.programs import FencesResult
+    from muster_protocol.control.queues import QueuesResult
+    from muster_protocol.control.requests import RequestsItem
     from muster_protocol.control.routes import RoutesResult
+    from muster_protocol.control.sites import SitesResult
     from muster_protocol.control.store import (
         BackupItem,
         LimitResult,
@@ -384,6 +387,36 @@ class Requests:
         """List the routes, with their backends and the expiry of their certificates."""
         return self._client.call("routes.list")
 
+    def requests(
+        self,
+        site: str = "",
+        *,
+        path: str = "",
+        statuses: tuple[str, ...] = (),
+        since: float = 0.0,
+        until: float = 0.0,
+        follow: bool = False,
+    ) -> Iterator[RequestsItem]:
+        """Iterate over the access logs of all hosts in batches, as `muster requests` does."""
+        return self._client._items(
+            "routes.requests",
+            site=site,
+            path=path,
+            statuses=statuses,
+            since=since,
+            until=until,
+            follow=follow,
+        )
+
+    def sites(
+        self, program: str = "", *, last_s: float = 86400.0, points: int = 0
+    ) -> SitesResult:
+        """Return the requests, errors and response times of routes, and the figures of
+        databases."""
+        return self._client.call(
+            "health.sites", program=program, last_s=last_s, points=points
+        )
+
     def variables(self, name: str = "") -> VariablesResult:
         """List the variables, with their results over time and their best values."""
         return self._client.call("variables.list", name=name)
@@ -391,6 +424,10 @@ class Requests:
     def export_programs(self, name: str = "") -> Iterator[DeclarationItem]:
         """Read the stored declarations of programs, without the contents of their secrets."""
         return self._client._items("programs.export", name=name)
+
+    def queues(self) -> QueuesResult:
+        """List the queues, with their numbers of jobs in each state."""
+        return self._client.call("queues.list")
 
     def raft(self) -> RaftResult:
         """Return the state of Raft: the voters, and the progress of each."""

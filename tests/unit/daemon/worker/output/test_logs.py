@@ -14,6 +14,7 @@ import trio
 from muster.base.logs import make_logger
 from muster.base.world import TrioClock
 from muster.worker.output import logs as module
+from muster.worker.output.log_readers import Tail
 from muster.worker.output.logs import (
     CLOCK_GRACE_S,
     LINE_BYTES,
@@ -21,7 +22,6 @@ from muster.worker.output.logs import (
     RETENTION_S,
     InstanceLog,
     Logs,
-    Tail,
     _delete_old,
 )
 from muster_protocol.agents.traces import LABEL_END, label
@@ -183,7 +183,9 @@ async def test_damaged_lines_are_left_out(logs: Logs, read: Read) -> None:
     assert [line.text for line in read()] == ["hello"]
 
 
-@pytest.mark.parametrize(("total", "left"), [(10**9, ["young", "younger"]), (199, ["younger"])])
+@pytest.mark.parametrize(
+    ("total", "left"), [(10**9, ["young", "younger"]), (199, ["younger", "young~"])]
+)
 async def test_old_output_is_deleted_and_the_oldest_of_too_much(
     logs: Logs, monkeypatch: pytest.MonkeyPatch, total: int, left: list[str]
 ) -> None:
