@@ -11,7 +11,7 @@ from muster.api.http.clients import Clients, DaemonClient
 from muster.api.http.errors import error_response
 from muster.api.http.reading import peer_of, token_of
 from muster.client.errors import Forbidden
-from muster.health.page.collect import EVENTS_READ, LOSS_EVENTS
+from muster.health.page.collect import DAY_EVENTS, EVENTS_READ
 from muster_protocol.control.bases import Params
 from muster_protocol.control.methods import EventItem
 from muster_protocol.control.programs import ProgramLogItem
@@ -49,7 +49,7 @@ class _TokenSource:
 
     async def events(self, *, losses_since: float) -> list[EventItem]:
         found = await self._items("events", limit=EVENTS_READ)
-        for kind in LOSS_EVENTS:
+        for kind in DAY_EVENTS:
             found += await self._items(
                 "events", limit=EVENTS_READ, pattern=kind, since=losses_since
             )

@@ -24,6 +24,7 @@ from muster.control.cli.render import RICH, Styled, clean
 from muster.health.page.live_view import (
     Gauge,
     LiveView,
+    figures,
     gauges,
     hosts_of,
     is_stale,
@@ -59,7 +60,11 @@ KEY_NAMES: Final = {
 
 HELP: Final = "q quit  up/down choose  enter details  sort: n name  c CPU  m memory  d disk"
 BAR_WIDTH: Final = 6
+PROGRAM_WIDTHS: Final = (7, 9, 8, 10, 7, 11)
 NAME_WIDTH: Final = 14
+
+TRAFFIC_S: Final = 600.0
+"""The period of the requests in the table of programs, as that of the calls."""
 
 R = TypeVar("R")
 
@@ -81,6 +86,7 @@ def current_view(context: Context) -> LiveView:
         health=optional(context.client.admin.health),
         programs=optional(context.client.programs.list),
         topology=optional(context.client.admin.topology),
+        sites=optional(lambda: context.client.admin.sites(last_s=TRAFFIC_S)),
     )
 
 
@@ -215,6 +221,7 @@ def frame(view: LiveView, selection: Selection, *, width: int, height: int) -> l
         body = _details(hosts[selection.place(hosts)], view)
     else:
         body = _table(hosts, view, selection, rows=height - len(head) - 3, width=width)
+        body += _programs(view)
     lines = [*head, [""], *body][: height - 1]
     return [*lines, *([[""]] * (height - 1 - len(lines))), [Styled(HELP, "dim")]]
 
@@ -222,7 +229,7 @@ def frame(view: LiveView, selection: Selection, *, width: int, height: int) -> l
 def everything(view: LiveView) -> list[Line]:
     """The whole view without a limit of lines, for scripts and pipes."""
     hosts = hosts_of(view)
-    return [*_head(view), [""], *_table(hosts, view, None, rows=len(hosts))]
+    return [*_head(view), [""], *_table(hosts, view, None, rows=len(hosts)), *_programs(view)]
 
 
 def _head(view: LiveView, width: int | None = None) -> list[Line]:
@@ -274,6 +281,30 @@ def _table(
             ]
         )
     return lines
+
+
+def _programs(view: LiveView) -> list[Line]:
+    """The programs that run, those with the most CPU time first. The requests of a program's routes
+    and the calls to an agent share their columns."""
+    rows = view.programs.programs if view.programs is not None else ()
+    running = {row.name: own for row in rows if (own := [x for x in row.copies if x.node])}
+    routes = view.sites.routes if view.sites is not None else ()
+    table = []
+    for name in sorted(running, key=lambda name: -sum(x.cores or 0.0 for x in running[name])):
+        calls, errors, time_taken, _, restarts, cores, memory = figures(running[name])
+        if served := [each for each in routes if each.program == name and each.requests]:
+            count = sum(each.requests for each in served)
+            calls, errors = str(count), str(sum(each.errors for each in served))
+            total_s = sum(each.requests * (each.mean_s or 0.0) for each in served)
+            time_taken = format_duration(total_s / count)
+        table.append((name, cores, memory, restarts, calls, errors, time_taken))
+
+    def line(name: str, *cells: str) -> str:
+        padded = (f"{cell:>{width}}" for cell, width in zip(cells, PROGRAM_WIDTHS, strict=True))
+        return f"  {_cut(name, NAME_WIDTH):{NAME_WIDTH}} {' '.join(padded)}"
+
+    head = line("PROGRAM", "CORES", "MEMORY", "RESTARTS", "REQ/10 MIN", "ERRORS", "TIME")
+    return [[""], [Styled(head, "bold")], *([line(*row)] for row in table)] if table else []
 
 
 def _bar(gauge: Gauge | None, is_past: bool) -> str:

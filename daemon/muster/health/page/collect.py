@@ -14,6 +14,7 @@ from muster.health.page.live_view import LiveView, gauges
 from muster_protocol.control.bases import NoParams, Params
 from muster_protocol.control.health import HealthResult, HistoryParams
 from muster_protocol.control.methods import EventItem
+from muster_protocol.control.postgres import DatabasesParams, DatabasesResult
 from muster_protocol.control.programs import (
     DataParams,
     DataRow,
@@ -22,8 +23,10 @@ from muster_protocol.control.programs import (
     ProgramRow,
     ProgramsParams,
 )
+from muster_protocol.control.queues import QueuesResult
 from muster_protocol.control.rollouts import HistoryResult
 from muster_protocol.control.routes import RouteRow, RoutesResult
+from muster_protocol.control.sites import SitesParams, SitesResult
 from muster_protocol.control.variables import VariablesParams, VariablesResult
 from muster_protocol.errors import MusterError
 
@@ -36,8 +39,8 @@ POINTS: Final = 60
 SIGNS_MAX: Final = 16
 EVENTS_READ: Final = 200
 
-LOSS_EVENTS: Final = ("program.moved", "program.started")
-"""The types of the events that can report lost writes."""
+DAY_EVENTS: Final = ("program.moved", "program.started", "member.failed", "rollout.reverted")
+"""The types of the events that can report lost writes, or that the charts of sites mark."""
 
 LOSS_SHOWN_S: Final = 24 * 3_600.0
 """How long lost writes stay at the top: a failover at night is still there on the next day."""
@@ -50,7 +53,7 @@ class Source(Protocol):
         """Answer a control request."""
 
     async def events(self, *, losses_since: float) -> list[EventItem]:
-        """The newest `EVENTS_READ` events, and the `LOSS_EVENTS` since a wall time."""
+        """The newest `EVENTS_READ` events, and the `DAY_EVENTS` since a wall time."""
 
     async def output(self, name: str, /) -> Sequence[ProgramLogItem] | str:
         """The newest lines of a program, or why the viewer may not read them."""
@@ -61,6 +64,10 @@ class PageView(LiveView, frozen=True, kw_only=True):
 
     routes: RoutesResult | None = None
     variables: VariablesResult | None = None
+    databases: DatabasesResult | None = None
+    queues: QueuesResult | None = None
+    histories: dict[str, HistoryResult] = msgspec.field(default_factory=dict)
+    """Of the programs whose routes have charts."""
 
     @property
     def rows(self) -> list[ProgramRow]:
@@ -82,6 +89,7 @@ class ProgramDetails(msgspec.Struct, frozen=True, kw_only=True):
     history: HistoryResult | None = None
     output: Sequence[ProgramLogItem] | str | None = None
     variables: VariablesResult | None = None
+    sites: SitesResult | None = None
 
 
 class _Replies:
@@ -103,7 +111,15 @@ async def collect_view(source: Source, clock: Clock) -> PageView:
     wall = clock.wall()
     events = {each.number: each for each in await source.events(losses_since=wall - LOSS_SHOWN_S)}
     replies = _Replies(clock)
+    histories = _Replies(clock)
     async with trio.open_nursery() as nursery:
+        await replies.add("sites", source.ask, "health.sites", SitesParams(points=POINTS))
+        routes = replies.by_name["sites"].routes if "sites" in replies.by_name else ()
+        for name in {route.program: None for route in routes if route.history}:
+            history = ProgramParams(name=name)
+            nursery.start_soon(histories.add, name, source.ask, "programs.history", history)
+        nursery.start_soon(replies.add, "databases", source.ask, "postgres.list", DatabasesParams())
+        nursery.start_soon(replies.add, "queues", source.ask, "queues.list", NoParams())
         nursery.start_soon(replies.add, "programs", source.ask, "programs.list", ProgramsParams())
         nursery.start_soon(replies.add, "data", source.ask, "programs.data", DataParams())
         nursery.start_soon(replies.add, "topology", source.ask, "topology", NoParams())
@@ -116,7 +132,13 @@ async def collect_view(source: Source, clock: Clock) -> PageView:
             params = _history(replies.by_name["health"], status.uptime_s)
             await replies.add("history", source.ask, "health.history", params)
     newest_first = [events[number] for number in sorted(events, reverse=True)]
-    return PageView(wall=wall, status=status, events=newest_first, **replies.by_name)
+    return PageView(
+        wall=wall,
+        status=status,
+        events=newest_first,
+        histories=histories.by_name,
+        **replies.by_name,
+    )
 
 
 async def collect_details(
@@ -126,6 +148,8 @@ async def collect_details(
     replies = _Replies(clock)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(replies.add, "output", source.output, name)
+        own_sites = SitesParams(program=name, points=POINTS)
+        nursery.start_soon(replies.add, "sites", source.ask, "health.sites", own_sites)
         if any(row.name == name for row in variables):
             params = VariablesParams(name=name)
             nursery.start_soon(replies.add, "variables", source.ask, "variables.list", params)

@@ -11,11 +11,13 @@ import hashlib
 from typing import Final
 
 from muster.health.page.collect import PageView, ProgramDetails
+from muster.health.page.data_tables import databases, queues
 from muster.health.page.headline import headline, top
 from muster.health.page.markup import Html, join, tag
 from muster.health.page.program_page import program_headline, program_sections
 from muster.health.page.program_tables import programs, usage
 from muster.health.page.sections import event_table, hosts, links, past
+from muster.health.page.sites import sites
 from muster.health.page.variables import variable_table
 from muster.health.page.widgets import NO_LEADER, section
 from muster_protocol.control.programs import ProgramRow
@@ -69,6 +71,17 @@ td:has(.plot){width:30%;min-width:5.2rem;padding:.3rem}
 .chart div{display:flex;justify-content:space-between}
 .chart div:first-child{flex-direction:column;text-align:right}
 .chart div:last-child{grid-column:2}
+.sites{display:grid;grid-template-columns:repeat(auto-fit,minmax(min(21rem,100%),1fr));gap:.6rem}
+.site h3{display:block}
+.site p{display:flex;flex-wrap:wrap;justify-content:space-between;align-items:baseline;gap:0 .6rem;
+margin:.4rem 0 .1rem}
+.site small,.site ul{color:var(--dim);font-size:.82rem}
+.site li{margin:0}
+.site .plot{overflow:visible}
+.release{color:var(--link)}
+.failover{color:var(--bad)}
+path.release,path.failover{stroke:currentColor;stroke-width:2;vector-effect:non-scaling-stroke}
+path.failover{stroke-dasharray:4 2}
 td .bar{display:block;min-width:5rem}
 .line{fill:none;stroke:var(--text);stroke-width:1.5;stroke-linecap:round;
 vector-effect:non-scaling-stroke}
@@ -137,7 +150,8 @@ BACK: Final = tag("nav", tag("a", "\u2190 Overview", href="?"))
 
 def document(view: PageView) -> str:
     """The overview, with the most important section first."""
-    now = [top(view), programs(view), variable_table(view.variables), hosts(view), usage(view)]
+    now = [top(view), sites(view, view.sites), programs(view), databases(view), queues(view)]
+    now += [variable_table(view.variables), hosts(view), usage(view)]
     events = event_table(view.events, view.wall)
     return _document(view, headline(view), *now, events, links(view), past(view))
 

@@ -86,7 +86,8 @@ def _verdict(view: PageView, *, is_headline: bool) -> Html:
     # "There is nothing to do" would contradict the box beside this one.
     if status.word != "HEALTHY" or (is_headline and not recent_losses(view)):
         parts.append(tag("p", status.meaning))
-    return tag("section", *parts, problems(status.gravest), origin(view), class_=f"verdict {tone}")
+    parts.append(problems(status.gravest, is_urgent=status.word != "HEALTHY"))
+    return tag("section", *parts, origin(view), class_=f"verdict {tone}")
 
 
 def origin(view: PageView) -> Html:
@@ -99,10 +100,12 @@ def origin(view: PageView) -> Html:
     )
 
 
-def problems(shown: Sequence[Problem]) -> Html:
+def problems(shown: Sequence[Problem], *, is_urgent: bool) -> Html:
+    """`is_urgent`: False below a headline that says that all works."""
     if not shown:
         return join()
-    return join(tag("h2", "What is wrong, and what to do"), tag("ol", *map(_problem, shown)))
+    title = "What is wrong, and what to do" if is_urgent else "Worth a look"
+    return join(tag("h2", title), tag("ol", *map(_problem, shown)))
 
 
 def _problem(problem: Problem) -> Html:

@@ -13,7 +13,7 @@ from muster.control.http import Page
 from muster.control.requests import Caller, Handler
 from muster.health.events.records import item_of
 from muster.health.page.cache import PageCache
-from muster.health.page.collect import EVENTS_READ, LOSS_EVENTS
+from muster.health.page.collect import DAY_EVENTS, EVENTS_READ
 from muster_protocol.access.rights import rights_of
 from muster_protocol.control.bases import Params
 from muster_protocol.control.methods import EventItem
@@ -50,7 +50,7 @@ class LivePage:
         found = list(islice(stored, EVENTS_READ))
         older = takewhile(lambda event: event.wall >= losses_since, stored)
         while batch := list(islice(older, EVENTS_READ)):
-            found += [event for event in batch if event.kind in LOSS_EVENTS]
+            found += [event for event in batch if event.kind in DAY_EVENTS]
             await trio.lowlevel.checkpoint()
         return [item for item in map(item_of, found) if visible(item, NOBODY.rights)]
 

@@ -11,6 +11,7 @@ import msgspec
 from muster_protocol.control.health import HealthResult, HistoryResult, HostHealth
 from muster_protocol.control.methods import EventItem, StatusResult
 from muster_protocol.control.programs import DataResult, InstanceRow, ProgramsResult
+from muster_protocol.control.sites import SitesResult
 from muster_protocol.control.topology import TopologyResult
 from muster_protocol.health.sign_rules import rules_of
 from muster_protocol.health.signs import format_value
@@ -36,6 +37,7 @@ class LiveView(msgspec.Struct, frozen=True, kw_only=True):
     topology: TopologyResult | None = None
     events: Sequence[EventItem] = ()
     data: DataResult | None = None
+    sites: SitesResult | None = None
 
 
 class Gauge(msgspec.Struct, frozen=True):

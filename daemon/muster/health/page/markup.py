@@ -44,9 +44,16 @@ def bar(fraction: float, limit: float | None, tone: str) -> Html:
                aria_hidden="true")  # fmt: skip
 
 
-def plot(values: Sequence[float | None], limit: float | None, name: str) -> Html:
-    """Values from 0 to 1 over time, with a line where a warning begins."""
-    parts = [tag("path", d=_line(values), class_="line")]
+def plot(
+    values: Sequence[float | None],
+    limit: float | None,
+    name: str,
+    marks: Sequence[tuple[float, str]] = (),
+) -> Html:
+    """Values from 0 to 1 over time, with a line where a warning begins. `marks`: moments from 0 to
+    1, each with its class."""
+    parts = [tag("path", d=f"M{at * WIDTH:.1f} 0v{HEIGHT}", class_=kind) for at, kind in marks]
+    parts.append(tag("path", d=_line(values), class_="line"))
     if limit is not None:
         parts.append(tag("path", d=f"M0 {(1 - limit) * HEIGHT:.0f}h{WIDTH}", class_="limit"))
     return tag("svg", *parts, viewBox=f"0 0 {WIDTH} {HEIGHT}", class_="plot", role="img",

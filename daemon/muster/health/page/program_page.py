@@ -8,7 +8,10 @@ from __future__ import annotations
 
 from typing import Final
 
+from msgspec.structs import replace
+
 from muster.health.page.collect import PageView, ProgramDetails
+from muster.health.page.data_tables import databases, queues
 from muster.health.page.headline import lost_writes, origin, problems
 from muster.health.page.live_view import FIGURES
 from muster.health.page.markup import Html, join, tag
@@ -21,6 +24,7 @@ from muster.health.page.program_tables import (
     state_cell,
 )
 from muster.health.page.sections import event_table
+from muster.health.page.sites import sites
 from muster.health.page.variables import variable_sections
 from muster.health.page.widgets import MARKS, NO_LEADER, clock, dim, marked, records, section
 from muster_protocol.control.programs import (
@@ -37,6 +41,7 @@ from muster_protocol.programs.conditions import Down, Impaired, serves
 from muster_protocol.programs.images import containers, pushed_containers
 from muster_protocol.programs.options import option_of
 from muster_protocol.programs.records import Container, Program
+from muster_protocol.types import Severity
 from muster_protocol.units import format_duration, format_number
 
 DIGEST_CHARS: Final = len("sha256:") + 12
@@ -66,9 +71,13 @@ def program_sections(view: PageView, row: ProgramRow, details: ProgramDetails) -
         if event.data.get("program") == row.name
         or (event.type.startswith(("program.", "rollout.")) and event.subject == row.name)
     ]
+    histories = {row.name: details.history} if details.history is not None else {}
     return [
         _summary(view, row),
         lost_writes(view, row.name),
+        sites(replace(view, histories=histories), details.sites, row.name),
+        databases(view, row.name),
+        queues(view, row.name),
         variable_sections(details.variables, view.wall),
         _routes(view, row),
         _members(row),
@@ -86,12 +95,15 @@ def _summary(view: PageView, row: ProgramRow) -> Html:
     facts = {"Kind": kind_of(row), **(_facts(row.program) if row.program is not None else {})}
     keys = [f"{kind}:{row.name}" for kind in PROGRAM_PROBLEMS]
     keys += ["ingress"] if view.routes_of(row.name) else []
+    own = [problem for problem in view.status.problems if problem.key in keys]
+    if tone == "good" and any(problem.severity is Severity.ERROR for problem in own):
+        tone, title = "warn", f"{title}, but has a problem"
     return tag(
         "section",
         tag("h1", f"{MARKS[tone]} {title}"),
         tag("p", outage.reason) if outage else "",
         tag("dl", *(join(tag("dt", key), tag("dd", facts[key])) for key in facts if facts[key])),
-        problems([problem for problem in view.status.problems if problem.key in keys]),
+        problems(own, is_urgent=tone != "good"),
         origin(view),
         class_=f"verdict {tone}",
     )

@@ -10,7 +10,15 @@ from muster.health.page.collect import PageView
 from muster.health.page.live_view import FIGURES, figures
 from muster.health.page.markup import Html, join, tag
 from muster.health.page.outages import outages
-from muster.health.page.widgets import NO_LEADER, dim, marked, program_link, records, section
+from muster.health.page.widgets import (
+    NO_LEADER,
+    clock,
+    dim,
+    marked,
+    program_link,
+    records,
+    section,
+)
 from muster_protocol.control.programs import InstanceRow, ProgramRow
 from muster_protocol.programs.conditions import Down, serves
 from muster_protocol.programs.records import Container
@@ -45,19 +53,35 @@ def programs(view: PageView) -> Html:
     rows = []
     ordered = sorted(view.rows, key=lambda row: row.name not in first)
     for row in (each for owner in ordered for each in (owner, *owner.jobs)):
-        alike: dict[Html, list[str]] = {}
+        alike: dict[Html, list[InstanceRow]] = {}
         for instance in row.copies:
-            alike.setdefault(instance_state(row, instance), []).append(instance.node)
+            alike.setdefault(instance_state(row, instance), []).append(instance)
         version = str(row.program.number) if row.program is not None else ""
         owner, slash, member = row.name.partition("/")
         name = join(program_link(owner), slash, member)
         if row.name in down:
             name = join(name, " ", marked("bad", down[row.name].words))
-        for state, nodes in alike.items():
-            where = [", ".join(filter(None, nodes)), entrances(row), _replica(row, view)]
-            rows.append([name, kind_of(row), version, state, *where])
-    headings = ["Name", "Kind", "Version", "State", "Host", "Reached at", "Newest replica"]
-    return section(title, records(headings, rows, title))
+        for state, instances in alike.items():
+            nodes = ", ".join(each.node for each in instances if each.node)
+            cores, memory = figure_cells(instances)[-2:]
+            last_run = _last_run(instances, view.wall) if kind_of(row) == "job" else ""
+            more = [cores, memory, last_run, entrances(row), _replica(row, view)]
+            rows.append([name, kind_of(row), version, state, nodes, *more])
+    headings = ["Name", "Kind", "Version", "State", "Host", "Cores", "Memory", "Last run (UTC)"]
+    return section(title, records([*headings, "Reached at", "Newest replica"], rows, title))
+
+
+def _last_run(instances: Sequence[InstanceRow], now: float) -> str:
+    """The result of a job. Of several instances, a failed one counts."""
+    ends = [each.ended for each in instances if each.ended is not None]
+    if not ends:
+        return "none yet"
+    ended = max(ends, key=lambda each: (each.code != 0, each.wall))
+    if ended.code == 0 and not ended.was_interrupted:
+        return marked("good", f"succeeded {clock(ended.wall, now)}")
+    how = "was interrupted" if ended.was_interrupted else "failed"
+    reason = ended.why or ("" if ended.code is None else f"exit code {ended.code}")
+    return join(marked("warn", f"{how} {clock(ended.wall, now)}"), dim(reason))
 
 
 def _replica(row: ProgramRow, view: PageView) -> str:
@@ -72,13 +96,15 @@ def _replica(row: ProgramRow, view: PageView) -> str:
 
 
 def usage(view: PageView) -> Html:
-    """The restarts and resources of programs, and the calls of agents."""
+    """The calls of agents, and the restarts of programs that have had any."""
     rows = [
-        [program_link(row.name), *figure_cells(placed)]
+        [program_link(row.name), *figure_cells(placed)[:-2]]
         for row in view.rows
         if (placed := [instance for instance in row.copies if instance.node])
+        if any(instance.calls or instance.restarts for instance in placed)
     ]
-    return section("Usage", records(["Name", *FIGURES], rows, "usage")) if rows else join()
+    shown = records(["Name", *FIGURES[:-2]], rows, "usage")
+    return section("Calls and restarts", shown) if rows else join()
 
 
 def figure_cells(instances: Sequence[InstanceRow]) -> list[str]:

@@ -1,0 +1,109 @@
+"""The requests of each route, in small charts with marks for releases and failovers.
+
+These are totals of declared routes. No path, address or Host header of a visitor gets here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+import msgspec
+
+from muster.health.page.collect import PageView
+from muster.health.page.markup import Html, join, plot, tag
+from muster.health.page.widgets import clock, dim, marked, program_link, section
+from muster_protocol.control.sites import RouteTraffic, SitesResult
+from muster_protocol.programs import ingress
+from muster_protocol.units import format_duration, format_number
+
+MARKS_LISTED: Final = 4
+QUIET_NAMED: Final = 6
+
+ENTRANCES: Final = (ingress.NAME, ingress.ADDRESS)
+
+
+class Mark(msgspec.Struct, frozen=True, order=True):
+    """`kind`: release or failover, which is also its class in the style sheet."""
+
+    wall: float
+    kind: str
+    text: str
+
+
+def sites(view: PageView, result: SitesResult | None, only: str = "") -> Html:
+    """A card for each of the busiest routes, of all programs or `only` of one."""
+    rows = view.routes.routes if view.routes is not None else ()
+    declared = [row.prefix for row in rows if only in ("", row.program) and not row.redirect]
+    known = result.routes if result is not None else []
+    shown = [x for x in known if x.history and (x.route in declared or view.routes is None)]
+    if result is None or not (shown or declared):
+        return join()
+    cards = [_card(view, each, result.last_s) for each in shown]
+    active = [each.route for each in known if each.route in declared]
+    quiet = [name for name in declared if name not in active]
+    named = ", ".join(quiet[:QUIET_NAMED]) + (", \u2026" if len(quiet) > QUIET_NAMED else "")
+    more = len(active) - len(shown)
+    return section(
+        f"Sites in the last {format_duration(result.last_s)}",
+        tag("div", *cards, class_="sites"),
+        dim(f"Routes with fewer requests are not shown: {more}." if more > 0 else ""),
+        tag("p", f"No requests: {named}.") if quiet else "",
+    )
+
+
+def _card(view: PageView, route: RouteTraffic, last_s: float) -> Html:
+    since = view.wall - last_s
+    marks = sorted(each for each in _marks(view, route.program) if since <= each.wall <= view.wall)
+    places = [((each.wall - since) / last_s, each.kind) for each in marks]
+    minutes = last_s / len(route.history) / 60
+    percent = format_number(round(100 * route.errors / max(route.requests, 1), 2))
+    errors = marked("warn", f"{route.errors:,} ({percent} %)") if route.errors else "none"
+    mean = "" if route.mean_s is None else f"{format_duration(route.mean_s)} on average"
+
+    def chart(title: str, total: str, values: Sequence[float | None], peak: str) -> Html:
+        top = max(filter(None, values), default=1.0)
+        heights = [None if value is None else value / top for value in values]
+        svg = plot(heights, None, f"{title} of {route.route}", marks=places)
+        words = tag("span", f"{title}: ", tag("b", total))
+        return tag("div", tag("p", words, tag("small", peak if any(values) else "")), svg)
+
+    requests = [each.requests / minutes for each in route.history]
+    failed = [each.errors / minutes for each in route.history]
+    times = [each.mean_s for each in route.history]
+    slowest = format_duration(max(filter(None, times), default=0.0))
+    listed = [
+        tag("li", tag("b", "\u258e", class_=x.kind), f"{clock(x.wall, view.wall)} {x.text}")
+        for x in marks[-MARKS_LISTED:]
+    ]
+    return tag(
+        "div",
+        tag("h3", route.route, " ", tag("small", program_link(route.program))),
+        chart("Requests", f"{route.requests:,}", requests, _peak(requests)),
+        chart("Errors", errors, failed, _peak(failed)),
+        chart("Response time", mean, times, f"up to {slowest}"),
+        tag("p", tag("small", f"{clock(since, view.wall)} UTC"), tag("small", "now")),
+        tag("ul", *listed) if listed else "",
+        class_="host site",
+    )
+
+
+def _peak(per_minute: Sequence[float]) -> str:
+    return f"up to {format_number(max(per_minute))} a minute"
+
+
+def _marks(view: PageView, program: str) -> Iterator[Mark]:
+    """Nothing says which databases a site uses, so each new primary is marked."""
+    history = view.histories.get(program)
+    for each in history.declarations if history is not None else ():
+        yield Mark(each.wall, "release", f"release of version {each.number}")
+        yield Mark(each.restored_wall, "release", f"rollback to version {each.number}")
+    for event in view.events:
+        if event.type == "rollout.reverted" and event.subject == program:
+            yield Mark(event.wall, "release", event.words)
+        is_move = event.type == "program.moved" and event.subject in (program, *ENTRANCES)
+        if is_move or event.type == "member.failed":
+            yield Mark(event.wall, "failover", event.words)
+    for row in view.sites.databases if view.sites is not None else ():
+        text = f"{row.node} became the primary of {row.name}"
+        yield Mark(row.figures.promoted_wall or 0.0, "failover", text)
