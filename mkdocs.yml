@@ -114,6 +114,7 @@ nav:
       - Discovery: docs/operating/discovery.md
       - Upgrade: docs/operating/upgrade.md
       - Monitoring: docs/operating/monitoring.md
+      - Requests and logs: docs/operating/requests.md
       - Alerts ★: docs/operating/alerts.md
       - Host health: docs/operating/host-health.md
       - Backup ★: docs/operating/backup.md

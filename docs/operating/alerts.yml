@@ -220,3 +220,50 @@ groups:
           summary: "{{ $value }} builds of muster have run side by side for a day"
           cause: "an upgrade is not finished"
           cure: "docs/reference/problems.md#musterseveralbuilds"
+
+      - alert: MusterRouteErrors
+        expr: |
+          sum by (job, route) (rate(muster_route_requests_total{status="5xx"}[5m]))
+            / sum by (job, route) (rate(muster_route_requests_total[5m])) > 0.05
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.route }} answers {{ $value | humanizePercentage }} of its requests with an error"
+          cause: "its application fails, or has no backend"
+          cure: "docs/reference/problems.md#musterrouteerrors"
+
+      - alert: MusterDatabaseNoPrimary
+        expr: max by (job, database) (muster_database_primary) == 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "the database {{ $labels.database }} has no primary"
+          cause: "no standby has all commits, or the cluster has no quorum"
+          cure: "docs/reference/problems.md#musterdatabasenoprimary"
+
+      - alert: MusterDatabaseLag
+        expr: muster_database_lag_bytes > 256 * 1024 * 1024
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.standby }} is {{ $value | humanize1024 }}B behind the primary of {{ $labels.database }}"
+          cause: "its disk or its network is too slow, or a query holds its replay up"
+          cure: "docs/reference/problems.md#musterdatabaselag"
+
+      - alert: MusterDatabaseConnections
+        expr: muster_database_connections / muster_database_connections_max > 0.9
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.database }} has few connections left on {{ $labels.instance }}"
+          cause: "the pools of its applications are too large, or leak"
+          cure: "docs/reference/problems.md#musterdatabaseconnections"
+
+      - alert: MusterDatabaseArchiveBehind
+        expr: muster_database_archive_age_seconds > 300
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "the archive of {{ $labels.database }} is {{ $value | humanizeDuration }} behind"
+          cause: "the repository is away, full or too slow"
+          cure: "docs/reference/problems.md#musterdatabasearchivebehind"
