@@ -122,6 +122,7 @@ ADDED: Final = {
     "list_receipt": 7,
     "restart_check": 8,
     "unused_extension": 8,
+    "whole": 8,
 }
 """Parameters that a daemon can do without, each with the first minor version that knows it. An
 older daemon would refuse them."""

@@ -197,7 +197,7 @@ class AsyncPrograms:
             "programs.logs",
             name=name,
             copy=instance or copy,
-            last=100 if last is None else last,
+            last=100_000 if last is None else last,
             whole=last is None,
             since=since,
             until=until,

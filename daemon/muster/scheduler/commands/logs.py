@@ -125,7 +125,7 @@ def _logs(args: argparse.Namespace, context: Context) -> int:
         return _call_logs(args, context)
     if args.name is None:
         raise UsageError("give a program's NAME, or --call ID")
-    selection = _selection(args, context)
+    selection = _selection(args)
     name, _, key = args.name.partition("/")
     if re.match(NAME, name) is None:
         raise NotFound(f"there is no program {args.name!r}", "muster ps")
@@ -161,22 +161,34 @@ def _show(args: argparse.Namespace, context: Context, params: dict[str, Any], ke
 
         follow(context, resumed(context, FollowedLogs(context, params).items), view)
     has_lines = False
+    shown = 0
     for item in context.requests.programs_logs(**params):
+        shown += 1
         has_lines = has_lines or args.failed or not item.is_note
         if not item.epoch and is_search and not context.as_json:
             context.terminal.note(f"{item.node}, {local_time(item.wall)}: {item.text}")
         else:
             context.show_item(item, view)
+    if shown >= TAIL_MAX and args.tail is None:
+        _note_limit(context)
     if not has_lines and args.since > time.time():
         context.terminal.note("--since is in the future: give a date, or 'yesterday 16:13'")
     if not has_lines and (args.failed or not (args.until or args.grep)):
         _check_empty_log(args, context, key)
 
 
-def _selection(args: argparse.Namespace, context: Context) -> dict[str, Any]:
+def _note_limit(context: Context) -> None:
+    from muster_protocol.base.features import LOG_SEARCHES
+
+    if (server := context.client.server) and not LOG_SEARCHES.in_control(server.minor):
+        context.terminal.note(
+            "this daemon's release sends no more lines, so earlier ones are missing"
+        )
+
+
+def _selection(args: argparse.Namespace) -> dict[str, Any]:
     """The parameters that select lines by time, text and number. Errors: UsageError."""
     from muster.health.commands.moments import check_period
-    from muster_protocol.base.features import LOG_SEARCHES
 
     check_period(args.since, args.until, follows=args.follow)
     if args.tail == 0 and not args.follow:
@@ -188,19 +200,9 @@ def _selection(args: argparse.Namespace, context: Context) -> dict[str, Any]:
     selection = {"last": 100 if args.tail is None else args.tail, "since": max(args.since, 0.0)}
     if not (args.since or args.until or args.grep):
         return selection
-    if args.failed and args.tail is None:
-        selection["last"] = TAIL_MAX
-    if context.client.server is None:
-        context.requests.status()  # to learn the daemon's version
-    if (server := context.client.server) and LOG_SEARCHES.in_control(server.minor):
-        search = {"until": args.until or 0.0, "grep": args.grep or "", "whole": args.tail is None}
-        return selection | search
-    if args.until or args.grep:
-        raise UsageError("--until and --grep need a daemon of release 0.7 or later")
-    if args.tail is None:
-        context.terminal.note(f"this daemon's release sends at most {TAIL_MAX} lines")
-        selection["last"] = TAIL_MAX
-    return selection
+    search = {"until": args.until or 0.0, "grep": args.grep or "", "whole": args.tail is None}
+    # A daemon of an earlier release does not get `whole`, and sends as many lines as it can.
+    return selection | search | ({"last": TAIL_MAX} if args.tail is None else {})
 
 
 def _check_empty_log(args: argparse.Namespace, context: Context, key: str) -> None:

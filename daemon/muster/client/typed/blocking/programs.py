@@ -198,7 +198,7 @@ class Programs:
             "programs.logs",
             name=name,
             copy=instance or copy,
-            last=100 if last is None else last,
+            last=100_000 if last is None else last,
             whole=last is None,
             since=since,
             until=until,
