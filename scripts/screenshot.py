@@ -1,14 +1,16 @@
 """Takes docs/images/status-page.png: the status page of a test cluster that runs a few programs.
 
-It needs Chromium on the PATH: apt-get install chromium fonts-dejavu-core.
-Run it on an idle machine, because the page shows the real CPU load.
+It needs: apt-get install chromium fonts-dejavu-core caddy haproxy curl.
+It takes ten minutes. Run it on an idle machine, because the page shows the real CPU load.
 """
 
 from __future__ import annotations
 
 import argparse
+import getpass
 import json
 import os
+import random
 import shlex
 import shutil
 import subprocess
@@ -22,7 +24,6 @@ ROOT: Final = Path(__file__).resolve().parents[1]
 IMAGE: Final = ROOT / "docs/images/status-page.png"
 
 PROGRAMS: Final = (
-    "--name web -- python3 -m http.server 0 --bind 127.0.0.1 --directory /usr/share/doc",
     "--name disk-report --cron '0 3 * * *' --zone UTC -- df -h",
     (
         "--name wiki --data /srv/wiki -- sh -c "
@@ -32,14 +33,20 @@ PROGRAMS: Final = (
     "examples/limiter.py",
 )
 
+SITE: Final = (
+    "--name shop --route shop.example.org:18000 --replace --env VERSION={} --on n1 -- "
+    "python3 -m http.server 18000 --bind {}.1 --directory /usr/share/doc/haproxy"
+)
+INGRESS: Final = "ingress enable --listen {}.80 --internal * --http-port 18080 --https-port 18443"
+
 CHROMIUM_OPTIONS: Final = (
-    *("--headless", "--disable-gpu", "--hide-scrollbars", "--window-size=1100,695"),
+    *("--headless", "--disable-gpu", "--hide-scrollbars", "--window-size=1100,900"),
     *("--no-first-run", "--disable-background-networking", "--disable-component-update"),
     *("--disable-quic", "--disable-sync"),
 )
 
-SETTLE_S: Final = 30.0
-"""The hosts need some time to measure their load after the start."""
+VISITS_S: Final = 300.0
+"""Each of the two versions of the site gets requests for so long, which fills the charts."""
 
 
 def muster(directory: Path, *words: str) -> str:
@@ -57,6 +64,18 @@ def capture(url: str, image: Path) -> None:
         subprocess.run([*command, f"--screenshot={image}", url], check=True, timeout=120)
 
 
+def visit(address: str, seconds: float) -> None:
+    """Some requests use a method that the server lacks, so that the page has errors to show."""
+    chance = random.Random(seconds)
+    end = time.monotonic() + seconds
+    while time.monotonic() < end:
+        curl = ["curl", "--silent", "--insecure", "--resolve", f"shop.example.org:18443:{address}"]
+        method = "PUT" if chance.random() < 0.01 else "GET"
+        urls = ["https://shop.example.org:18443/"] * chance.randint(1, 12)
+        subprocess.run([*curl, "--request", method, *urls], stdout=subprocess.DEVNULL, check=True)
+        time.sleep(chance.expovariate(2))
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--network", default="127.0.0", help="as for `muster dev`")
@@ -70,7 +89,11 @@ def main() -> None:
         try:
             for program in PROGRAMS:
                 muster(directory, "run", *shlex.split(program))
-            time.sleep(SETTLE_S)
+            muster(directory, *INGRESS.format(args.network).split(), "--user", getpass.getuser())
+            for version in (1, 2):
+                muster(directory, "run", *shlex.split(SITE.format(version, args.network)))
+                time.sleep(1)  # the ingress has the route by then
+                visit(f"{args.network}.80", VISITS_S)
             capture(json.loads(muster(directory, "page", "--json"))["url"], args.out)
         finally:
             muster(directory, "dev", "stop")

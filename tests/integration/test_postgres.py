@@ -126,6 +126,43 @@ def test_a_database_serves_stops_in_order_and_returns_from_a_backup(
     wait_for(lambda: len(list(tmp_path.glob(aside))) == 3, 60, "former data are not kept aside")
 
 
+def test_the_figures_of_a_database_agree_with_postgresql_across_a_switchover(
+    hosts: LocalCluster,
+) -> None:
+    muster = functools.partial(run_muster, hosts)
+
+    def sql(statement: str) -> str:
+        return muster("postgres psql db -- -Atc", statement).strip()
+
+    def measured(condition):
+        def read(client):
+            (row,) = client.call("postgres.list").databases
+            found = client.admin.sites().databases
+            return next((x for x in found if x.node == row.primary and condition(x.figures)), None)
+
+        return wait_for(lambda: hosts.nodes[1].query(read), 120, "the figures are missing")
+
+    muster("postgres create db")
+    first = measured(lambda figures: len(figures.lags) == 2)
+    limits = [int(sql(f"SHOW {x}connections")) for x in ("max_", "superuser_reserved_")]
+    assert first.figures.connections_max == limits[0] - limits[1]
+    assert first.figures.archive_age_s is None
+    muster("postgres switchover db")
+    second = measured(lambda figures: figures.size_bytes)
+    assert second.node != first.node
+    assert second.figures.promoted_wall > (first.figures.promoted_wall or 0)
+    size = int(sql("SELECT sum(pg_database_size(oid)) FROM pg_database"))
+    assert second.figures.size_bytes == pytest.approx(size, rel=0.1)
+
+    primaries = {}
+    for node in hosts.nodes:
+        with node.client() as client:
+            text = client.call("debug.metrics").text
+        primaries[node.name] = re.findall(r'muster_database_primary{database="db"} (.*)', text)
+        assert ("muster_database_size_bytes{" in text) == (node.name == second.node)
+    assert [name for name, values in primaries.items() if values == ["1.0"]] == [second.node]
+
+
 def test_the_leader_confirms_or_undoes_a_drain_for_which_nobody_waits(hosts: LocalCluster) -> None:
     muster = functools.partial(run_muster, hosts)
     muster("postgres create db")

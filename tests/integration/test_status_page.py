@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import urllib.request
 from collections.abc import Iterator
 
 import pytest
@@ -144,3 +145,25 @@ def test_an_open_page_follows_a_failover_and_shows_the_lost_writes(
     browser.wait_for("shop is running", "h1")
     assert "shop lost up to" in browser.text()
     browser.wait_for(MARKUP, ".output")  # although a host is dead
+
+
+def test_a_queue_shows_its_numbers_without_its_jobs_and_the_page_counts_as_no_call(
+    browser: Browser, cluster: LocalCluster, tmp_path
+) -> None:
+    node = cluster.running()[0]
+    (tmp_path / "mails.py").write_text("import muster\nclass Mails(muster.Queue): pass\n")
+    muster(node, "run", str(tmp_path / "mails.py"))
+    try:
+        for _ in range(2):
+            muster(node, "call", "mails", "put", "data=private-text")
+        for width in (1200, 360):
+            browser.open(local_url(node), width=width)
+            browser.wait_for("mails", "[aria-label=queues]")
+            assert browser.text("[aria-label=queues] td") == "2"
+            assert browser.value("document.documentElement.scrollWidth") <= width
+        assert "private-text" not in source(browser)
+        host = next(x for x in cluster.running() if x.name in muster(node, "where", "mails"))
+        with urllib.request.urlopen(f"{local_url(host)}metrics") as metrics:
+            assert b'calls_total{program="mails",outcome="answered"} 2.0' in metrics.read()
+    finally:
+        muster(node, "rm", "mails")

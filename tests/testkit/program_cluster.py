@@ -62,7 +62,7 @@ from muster_protocol.store.registry import Registry
 from muster_protocol.store.versions import NEWEST
 from muster_protocol.types import Address, NodeId
 from muster_protocol.worker.machine import WorkerMachine
-from muster_protocol.worker.messages import LogLine, LogsWanted, Output
+from muster_protocol.worker.messages import LogLine, LogLines, LogsWanted, Output
 from muster_simulator.machines.programs import CLUSTER, ProgramCluster
 from muster_simulator.machines.worker_hosts import HostProcess, WorkerHost
 from testkit.fake_daemon import FakeDaemon, Stream, a_member
@@ -283,6 +283,9 @@ class ProgramsDaemon:
         count = self.cluster.registry.count
         return leader.director.overview(ask, leader.stored, names, now=now, count=count)
 
+    async def log_replies(self, node: NodeId, wanted: LogsWanted) -> AsyncGenerator[LogLines]:
+        yield LogLines(tuple([line async for line in self.logs(node, wanted)]))
+
     async def logs(self, node: NodeId, wanted: LogsWanted) -> AsyncGenerator[LogLine]:
         if node in self.down:
             raise RemoteError("logs", "it is down")
@@ -343,6 +346,9 @@ class _Clock:
         return self._daemon.cluster.heap.now
 
     wall = now
+
+    def move_on_after(self, _seconds: float) -> trio.CancelScope:
+        return trio.CancelScope()
 
     def move_on_at(self, deadline: float) -> trio.CancelScope:
         del deadline  # time stands still while nobody sleeps
