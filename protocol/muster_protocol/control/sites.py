@@ -60,12 +60,14 @@ class PrimaryRow(Result, frozen=True, kw_only=True):
 
 
 class SitesResult(Result, frozen=True, kw_only=True):
-    """`routes`: those that have had requests, the busiest first. `last_s`: their period."""
+    """`routes`: those that have had requests, the busiest first. `last_s`: their period, of which
+    `ahead_s` have not passed yet."""
 
     schema: str = "muster.sites/1"
     last_s: float
     routes: list[RouteTraffic]
     databases: list[PrimaryRow]
+    ahead_s: float = 0.0
 
 
 class TrafficParams(Params, frozen=True, kw_only=True):

@@ -11,7 +11,7 @@ from muster_protocol.control import sites as p
 from muster_protocol.control.bases import DoneResult
 from muster_protocol.errors import Refused
 from muster_protocol.health.cluster_health import ClusterHealth
-from muster_protocol.health.day import STEP_S
+from muster_protocol.health.day import FINE_STEP_S, HOUR_S, STEP_S
 from muster_protocol.health.traffic import Totals
 from muster_protocol.programs import ingress
 
@@ -67,7 +67,8 @@ class SiteHandlers(Handlers[HealthHandlerContext]):
             for name, (node, figures) in cluster.primaries.current(now).items()
             if is_shown(name)
         ]
-        return p.SitesResult(last_s=last_s, routes=routes, databases=databases)
+        ahead_s = -now % (FINE_STEP_S if last_s <= HOUR_S else STEP_S)
+        return p.SitesResult(last_s=last_s, routes=routes, databases=databases, ahead_s=ahead_s)
 
     async def ingress_traffic(self, params: p.TrafficParams, caller: Caller) -> DoneResult:
         _require_program(caller, ingress.NAME, ingress.FRONT)

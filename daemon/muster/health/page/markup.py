@@ -44,18 +44,24 @@ def bar(fraction: float, limit: float | None, tone: str) -> Html:
                aria_hidden="true")  # fmt: skip
 
 
-def plot(
-    values: Sequence[float | None],
-    limit: float | None,
-    name: str,
-    marks: Sequence[tuple[float, str]] = (),
-) -> Html:
-    """Values from 0 to 1 over time, with a line where a warning begins. `marks`: moments from 0 to
-    1, each with its class."""
-    parts = [tag("path", d=f"M{at * WIDTH:.1f} 0v{HEIGHT}", class_=kind) for at, kind in marks]
-    parts.append(tag("path", d=_line(values), class_="line"))
+def plot(values: Sequence[float | None], limit: float | None, name: str) -> Html:
+    """Values from 0 to 1 over time, with a line where a warning begins."""
+    parts = [tag("path", d=_line(values), class_="line")]
     if limit is not None:
         parts.append(tag("path", d=f"M0 {(1 - limit) * HEIGHT:.0f}h{WIDTH}", class_="limit"))
+    return _framed(parts, name)
+
+
+def columns(heights: Sequence[float], marks: Sequence[tuple[float, str]], name: str) -> Html:
+    """A column from 0 to 1 for each equal part of a time. `marks`: moments from 0 to 1, each with
+    its class."""
+    width = WIDTH / len(heights)
+    tops = "".join(f"V{(1 - each) * HEIGHT:.1f}h{width:.3f}" for each in heights)
+    lines = (tag("path", d=f"M{at * WIDTH:.1f} 0v{HEIGHT}", class_=kind) for at, kind in marks)
+    return _framed([tag("path", d=f"M0 {HEIGHT}{tops}V{HEIGHT}", class_="columns"), *lines], name)
+
+
+def _framed(parts: Sequence[Html], name: str) -> Html:
     return tag("svg", *parts, viewBox=f"0 0 {WIDTH} {HEIGHT}", class_="plot", role="img",
                preserveAspectRatio="none", aria_label=name)  # fmt: skip
 

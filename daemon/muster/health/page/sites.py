@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 
 from muster.health.page.collect import PageView
-from muster.health.page.markup import Html, join, plot, tag
+from muster.health.page.markup import Html, columns, join, tag
 from muster.health.page.widgets import clock, dim, marked, program_link, section
 from muster_protocol.control.sites import RouteTraffic, SitesResult
 from muster_protocol.programs import ingress
@@ -39,7 +39,7 @@ def sites(view: PageView, result: SitesResult | None, only: str = "") -> Html:
     shown = [x for x in known if x.history and (x.route in declared or view.routes is None)]
     if result is None or not (shown or declared):
         return join()
-    cards = [_card(view, each, result.last_s) for each in shown]
+    cards = [_card(view, each, result) for each in shown]
     active = [each.route for each in known if each.route in declared]
     quiet = [name for name in declared if name not in active]
     named = ", ".join(quiet[:QUIET_NAMED]) + (", \u2026" if len(quiet) > QUIET_NAMED else "")
@@ -52,26 +52,27 @@ def sites(view: PageView, result: SitesResult | None, only: str = "") -> Html:
     )
 
 
-def _card(view: PageView, route: RouteTraffic, last_s: float) -> Html:
-    since = view.wall - last_s
+def _card(view: PageView, route: RouteTraffic, result: SitesResult) -> Html:
+    last_s = result.last_s
+    since = view.wall + result.ahead_s - last_s
     marks = sorted(each for each in _marks(view, route.program) if since <= each.wall <= view.wall)
     places = [((each.wall - since) / last_s, each.kind) for each in marks]
-    minutes = last_s / len(route.history) / 60
+    minutes = [last_s / len(route.history) / 60] * len(route.history)
+    minutes[-1] -= result.ahead_s / 60
     percent = format_number(round(100 * route.errors / max(route.requests, 1), 2))
     errors = marked("warn", f"{route.errors:,} ({percent} %)") if route.errors else "none"
     mean = "" if route.mean_s is None else f"{format_duration(route.mean_s)} on average"
 
-    def chart(title: str, total: str, values: Sequence[float | None], peak: str) -> Html:
-        top = max(filter(None, values), default=1.0)
-        heights = [None if value is None else value / top for value in values]
-        svg = plot(heights, None, f"{title} of {route.route}", marks=places)
+    def chart(title: str, total: str, values: Sequence[float], peak: str) -> Html:
+        top = max(values) or 1.0
+        svg = columns([value / top for value in values], places, f"{title} of {route.route}")
         words = tag("span", f"{title}: ", tag("b", total))
         return tag("div", tag("p", words, tag("small", peak if any(values) else "")), svg)
 
-    requests = [each.requests / minutes for each in route.history]
-    failed = [each.errors / minutes for each in route.history]
-    times = [each.mean_s for each in route.history]
-    slowest = format_duration(max(filter(None, times), default=0.0))
+    parts = list(zip(route.history, minutes, strict=True))
+    requests = [each.requests / length for each, length in parts]
+    failed = [each.errors / length for each, length in parts]
+    times = [each.mean_s or 0.0 for each in route.history]
     listed = [
         tag("li", tag("b", "\u258e", class_=x.kind), f"{clock(x.wall, view.wall)} {x.text}")
         for x in marks[-MARKS_LISTED:]
@@ -81,7 +82,7 @@ def _card(view: PageView, route: RouteTraffic, last_s: float) -> Html:
         tag("h3", route.route, " ", tag("small", program_link(route.program))),
         chart("Requests", f"{route.requests:,}", requests, _peak(requests)),
         chart("Errors", errors, failed, _peak(failed)),
-        chart("Response time", mean, times, f"up to {slowest}"),
+        chart("Response time", mean, times, f"up to {format_duration(max(times))}"),
         tag("p", tag("small", f"{clock(since, view.wall)} UTC"), tag("small", "now")),
         tag("ul", *listed) if listed else "",
         class_="host site",
