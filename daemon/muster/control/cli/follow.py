@@ -20,17 +20,19 @@ if TYPE_CHECKING:
 
 def follow(context: Context, items: Generator[Any, None, None], view: View) -> NoReturn:
     """Show each item with a view. Errors: as `follow_with`."""
-    follow_with(items, lambda item: context.show_item(item, view))
+    follow_with(context, items, lambda item: context.show_item(item, view))
 
 
-def follow_with(items: Generator[Any, None, None], show: Callable[[Any], None]) -> NoReturn:
+def follow_with(
+    context: Context, items: Generator[Any, None, None], show: Callable[[Any], None]
+) -> NoReturn:
     """Show each item. A daemon ends its streams before it stops, so the end of the stream means
     that the daemon has ended.
 
     Errors: Unreachable when the daemon ends, with a message for the user; as `Client.stream`.
     """
     has_items = False
-    with closing(items):
+    with closing(items), context.terminal.spooling():
         try:
             for item in items:
                 has_items = True

@@ -9,19 +9,24 @@ from __future__ import annotations
 
 import binascii
 import codecs
+import contextlib
+import io
 import json
 import os
 import re
+import stat
 import sys
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TextIO
 
 import msgspec
 
+from muster_protocol.errors import MusterError
 from muster_protocol.units import short_duration
 
 if TYPE_CHECKING:
+    from muster.control.cli.spool import Spool
     from muster_protocol.control.methods import DoneResult
 
 
@@ -92,6 +97,7 @@ class Terminal:
     def __init__(self, *, stdout: TextIO, stderr: TextIO, environ: Mapping[str, str]) -> None:
         self._stdout = stdout
         self._stderr = stderr
+        self._spool: Spool | None = None
         self.is_terminal = stdout.isatty()
         self.width_fixed = environ.get("COLUMNS", "")
         dumb = environ.get("NO_COLOR", "") != "" or environ.get("TERM") == "dumb"
@@ -119,6 +125,38 @@ class Terminal:
         """Write text for programs. It is not cleaned, because JSON escapes control characters."""
         self._stdout.write(text)
         self._stdout.flush()
+
+    @contextlib.contextmanager
+    def spooling(self) -> Iterator[None]:
+        """In this block, output does not wait for the reader of a pipe. Its end does."""
+        stdout = self._stdout
+        try:
+            is_pipe = stat.S_ISFIFO(os.fstat(stdout.fileno()).st_mode)
+        except OSError:  # it is no file
+            is_pipe = False
+        if not is_pipe:
+            yield
+            return
+        from muster.control.cli.spool import Spool
+
+        stdout.flush()
+        self._spool = spool = Spool(stdout.fileno())
+        self._stdout = io.TextIOWrapper(io.BufferedWriter(spool), stdout.encoding, stdout.errors)
+        try:
+            yield
+            spool.drain()
+        except MusterError:
+            spool.drain()
+            raise
+        finally:
+            spool.close()
+            self._stdout = stdout
+            self._spool = None
+
+    def _drain(self) -> None:
+        """Standard error may lead to the same pipe, where a note must not cut a line."""
+        if self._spool is not None:
+            self._spool.drain()
 
     def write_json_lines(self, items: Sequence[msgspec.Struct]) -> None:
         """Write many plain results at once, one in each line."""
@@ -149,6 +187,7 @@ class Terminal:
 
     def note(self, text: str) -> None:
         """Write a note for the user to standard error."""
+        self._drain()
         self._stderr.write(f"muster: {clean(text)}\n")
         self._stderr.flush()
 
