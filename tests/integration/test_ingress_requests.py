@@ -146,7 +146,7 @@ def test_the_log_and_the_metrics_agree_with_a_visitor_across_a_release_and_a_fai
     rows = list(map(json.loads, done.stdout.split()))
     assert sorted((row["node"], row["path"], row["status"]) for row in rows) == expected
     assert [row["wall"] for row in rows] == pytest.approx(sorted(x["wall"] for x in rows), abs=1)
-    assert f"{dead.name}, " in done.stderr
+    assert done.stderr.startswith(f"muster: {dead.name}")
     assert "missing" in done.stderr
     errors = logged(alive, "shop", "--since", "1h", "--status", "5xx")
     assert sorted(row["path"] for row in errors) == sorted(x[1] for x in expected if x[2] >= 500)

@@ -44,11 +44,13 @@ class TrafficRow(Result, frozen=True, kw_only=True):
 
 
 class RouteTraffic(TrafficRow, frozen=True, kw_only=True):
-    """`route`: its name and path. `history`: the same for equal parts of the period."""
+    """`route`: its name and path. `history`: the same for equal parts of the period.
+    `last_minute` comes with it."""
 
     route: str
     program: str
     history: list[TrafficRow] = []
+    last_minute: TrafficRow | None = None
 
 
 class PrimaryRow(Result, frozen=True, kw_only=True):
@@ -61,13 +63,14 @@ class PrimaryRow(Result, frozen=True, kw_only=True):
 
 class SitesResult(Result, frozen=True, kw_only=True):
     """`routes`: those that have had requests, the busiest first. `last_s`: their period, of which
-    `ahead_s` have not passed yet."""
+    `ahead_s` have not passed yet. `known_s`: this daemon has counted only for so long."""
 
     schema: str = "muster.sites/1"
     last_s: float
     routes: list[RouteTraffic]
     databases: list[PrimaryRow]
     ahead_s: float = 0.0
+    known_s: float = DAY_S
 
 
 class TrafficParams(Params, frozen=True, kw_only=True):

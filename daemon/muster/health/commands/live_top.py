@@ -6,6 +6,7 @@ loaded only for a terminal: `muster top --once` has no use for it.
 
 from __future__ import annotations
 
+import math
 import os
 import re
 import select
@@ -303,7 +304,8 @@ def _programs(view: LiveView) -> list[Line]:
         padded = (f"{cell:>{width}}" for cell, width in zip(cells, PROGRAM_WIDTHS, strict=True))
         return f"  {_cut(name, NAME_WIDTH):{NAME_WIDTH}} {' '.join(padded)}"
 
-    head = line("PROGRAM", "CORES", "MEMORY", "RESTARTS", "REQ/10 MIN", "ERRORS", "TIME")
+    minutes = math.ceil(min(view.sites.known_s if view.sites else TRAFFIC_S, TRAFFIC_S) / 60)
+    head = line("PROGRAM", "CORES", "MEMORY", "RESTARTS", f"REQ/{minutes} MIN", "ERRORS", "TIME")
     return [[""], [Styled(head, "bold")], *([line(*row)] for row in table)] if table else []
 
 

@@ -9,10 +9,16 @@ import time
 from typing import Final
 
 from muster.control.cli.parser import seconds
+from muster.control.cli.render import local_time
 from muster_protocol.errors import UsageError
 
 AGE_MAX_S: Final = 1e12
 """The largest age. Users write `--since 9999w` to see everything."""
+
+DAY_S: Final = 86_400.0
+PRESENT_S: Final = 10.0
+
+FUTURE: Final = "--since is in the future: give a date, or 'yesterday 16:13'"
 
 AGE: Final = r"(\S+?) *([smhdw]|(?:sec|second|min|minute|hour|day|week)s?)(?: ago)?"
 
@@ -22,34 +28,68 @@ DATE_AND_TIME: Final = r"""(?x)
 """
 """`fromisoformat` accepts more, but reads `10.30` as 10:00, and `10-15` as 10:00 in a time zone."""
 
+TIME_OF_DAY: Final = r"\d?\d:\d\d(:\d\d)?( ?(Z|UTC))?"
+
 
 def moment(text: str) -> float:
     """The wall seconds of an age such as `2h`, of a date and time, or of a time of today or
     `yesterday`. Without a zone, times are local. Errors: ArgumentTypeError."""
+    return _moment(text.strip(), today=time.time())
+
+
+def _moment(text: str, *, today: float) -> float:
+    """`today`: a moment of the day to which a time without a date belongs."""
     import datetime
 
-    now = time.time()
     with contextlib.suppress(argparse.ArgumentTypeError, ValueError, OverflowError, OSError):
-        if age := re.fullmatch(AGE, text.strip()):
-            return now - seconds(age[1] + age[2][0], longest_s=AGE_MAX_S)
-        full = re.sub(r"(^|[ T])(\d:)", r"\g<1>0\2", text.strip()).replace(" UTC", "Z")
-        for word, days in (("today", 0), ("yesterday", 1)):
-            date = datetime.date.fromtimestamp(now) - datetime.timedelta(days)
-            full = re.sub(rf"^{word}\b", date.isoformat(), full)
-        if re.fullmatch(r"\d\d:\d\d(:\d\d)?", full):
-            full = time.strftime("%Y-%m-%d ", time.localtime(now)) + full
+        if age := re.fullmatch(AGE, text):
+            return time.time() - seconds(age[1] + age[2][0], longest_s=AGE_MAX_S)
+        full = re.sub(r"(^|[ T])(\d:)", r"\g<1>0\2", text).replace(" UTC", "Z")
+        if found := re.fullmatch(rf"(today |yesterday |)({TIME_OF_DAY})", full):
+            zone = datetime.UTC if full.endswith("Z") else None
+            date = datetime.datetime.fromtimestamp(today, zone).date()
+            full = f"{date - datetime.timedelta(found[1] == 'yesterday ')} {found[2]}"
         if re.fullmatch(DATE_AND_TIME, full):
             return datetime.datetime.fromisoformat(full).timestamp()
-    raise argparse.ArgumentTypeError(
-        f"{text!r} is not a valid time; examples: 30s, 10m, 2h, 3d, 2026-11-29, '2026-11-29 03:00'"
-    )
+    examples = "30s, 10m, 2h, 3d, 16:13, 'yesterday 16:13', 2026-11-29, '2026-11-29 03:00'"
+    raise argparse.ArgumentTypeError(f"{text!r} is not a valid time; examples: {examples}")
 
 
-def check_period(since: float | None, until: float | None, *, follows: bool) -> None:
-    """Errors: UsageError if `--until` leaves nothing to show."""
+def search_time(text: str) -> str:
+    """A `moment` for `period`. A search also takes what would be too vague for a restore, and the
+    Unix times of its own JSON. Errors: ArgumentTypeError."""
+    import datetime
+
+    text = text.strip()
+    if re.fullmatch(r"\d{10}(\.\d+)?", text):
+        return datetime.datetime.fromtimestamp(float(text), datetime.UTC).isoformat()
+    words = {"now": "0.001s", "today": "today 00:00", "yesterday": "yesterday 00:00"}
+    moment(text := words.get(text, text))
+    return text
+
+
+def period(since: str | None, until: str | None, *, follows: bool) -> tuple[float, float]:
+    """The wall times of `--since` and `--until`; 0 for a missing one. An end without a date is on
+    the day of the beginning, or after its midnight. Errors: UsageError if nothing lies between."""
+    start = 0.0 if since is None else max(moment(since), 1.0)
     if until is None:
-        return
+        return start, 0.0
     if follows:
         raise UsageError("--follow has no end: leave out --until")
-    if until <= max(since or 0.0, 0.0):
-        raise UsageError("--until has to be later than --since; 16:13 means 16:13:00 of today")
+    end = moment(until)
+    if since and re.fullmatch(TIME_OF_DAY, until) and not re.fullmatch(AGE, since):
+        end = _moment(until, today=start)
+        if end < start and not re.fullmatch(TIME_OF_DAY, since):
+            end = _moment(until, today=start + DAY_S)
+    if end == start and re.search(r"(^|[ T])\d?\d:\d\d(?!:)", until):
+        end += 60.0  # "at 16:13"
+    if end <= start:
+        raise UsageError(f"--until {until} is not later than --since {since or 1970}")
+    return start, end
+
+
+def gap_text(node: str, wall: float, text: str) -> str:
+    """A note on lines that a search lacks. That on a host without an answer has the present time,
+    which says nothing about its lines."""
+    is_present = abs(time.time() - wall) < PRESENT_S
+    return f"{node}: {text}" if is_present else f"{node}, {local_time(wall)}: {text}"

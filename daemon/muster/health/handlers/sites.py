@@ -5,6 +5,8 @@ from __future__ import annotations
 import math
 from typing import Final
 
+from msgspec.structs import asdict, replace
+
 from muster.control.requests import Caller, Handlers
 from muster.health.handlers.ports import HealthHandlerContext
 from muster_protocol.control import sites as p
@@ -35,9 +37,9 @@ class SiteHandlers(Handlers[HealthHandlerContext]):
         cluster = self._cluster()
         traffic = cluster.traffic
         now = self._clock.now()
-        known_s = max(now - self._node.started_at + STEP_S, PERIOD_MIN_S)
+        known_s = now - self._node.started_at
         # Each point has whole minutes, because a shorter one may get a report more than the next.
-        minutes = math.ceil(min(params.last_s, known_s) / STEP_S)
+        minutes = math.ceil(min(params.last_s, max(known_s + STEP_S, PERIOD_MIN_S)) / STEP_S)
         per_point = math.ceil(minutes / (params.points or minutes))
         points = math.ceil(minutes / per_point)
         last_s = points * per_point * STEP_S
@@ -46,21 +48,14 @@ class SiteHandlers(Handlers[HealthHandlerContext]):
             for name, program in traffic.programs.items()
             if is_shown(program)
         }
-        routes = []
-        for place, name in enumerate(sorted(totals, key=lambda name: -totals[name].requests)):
-            is_plotted = params.points and place < p.PLOTTED_MAX
-            parts = traffic.history(name, last_s, points, now=now) if is_plotted else ()
-            whole = _row(totals[name])
-            routes.append(
-                p.RouteTraffic(
-                    route=name,
-                    program=totals[name].program,
-                    requests=whole.requests,
-                    errors=whole.errors,
-                    mean_s=whole.mean_s,
-                    history=list(map(_row, parts)),
-                )
-            )
+        routes = [
+            p.RouteTraffic(route=name, program=each.program, **asdict(_row(each)))
+            for name, each in sorted(totals.items(), key=lambda item: -item[1].requests)
+        ]
+        for place, row in enumerate(routes[: p.PLOTTED_MAX if params.points else 0]):
+            history = traffic.history(row.route, last_s, points, now=now)
+            (minute,) = traffic.history(row.route, STEP_S, 1, now=now)
+            routes[place] = replace(row, history=list(map(_row, history)), last_minute=_row(minute))
         names = self._node.names()
         databases = [
             p.PrimaryRow(name=name, node=names.get(node, node[:8]), figures=figures)
@@ -68,7 +63,9 @@ class SiteHandlers(Handlers[HealthHandlerContext]):
             if is_shown(name)
         ]
         ahead_s = -now % (FINE_STEP_S if last_s <= HOUR_S else STEP_S)
-        return p.SitesResult(last_s=last_s, routes=routes, databases=databases, ahead_s=ahead_s)
+        return p.SitesResult(
+            last_s=last_s, routes=routes, databases=databases, ahead_s=ahead_s, known_s=known_s
+        )
 
     async def ingress_traffic(self, params: p.TrafficParams, caller: Caller) -> DoneResult:
         _require_program(caller, ingress.NAME, ingress.FRONT)

@@ -77,6 +77,7 @@ td:has(.plot){width:30%;min-width:5.2rem;padding:.3rem}
 margin:.4rem 0 .1rem}
 .site small,.site ul{color:var(--dim);font-size:.82rem}
 .site li{margin:0}
+.unknown{fill:var(--edge);opacity:.5}
 .columns{fill:var(--dim);opacity:.55}
 .release{color:var(--link)}
 .failover{color:var(--bad)}

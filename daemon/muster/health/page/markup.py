@@ -52,13 +52,17 @@ def plot(values: Sequence[float | None], limit: float | None, name: str) -> Html
     return _framed(parts, name)
 
 
-def columns(heights: Sequence[float], marks: Sequence[tuple[float, str]], name: str) -> Html:
+def columns(
+    heights: Sequence[float], marks: Sequence[tuple[float, str]], name: str, unknown: float
+) -> Html:
     """A column from 0 to 1 for each equal part of a time. `marks`: moments from 0 to 1, each with
-    its class."""
+    its class. `unknown`: the time up to this moment is greyed out."""
     width = WIDTH / len(heights)
     tops = "".join(f"V{(1 - each) * HEIGHT:.1f}h{width:.3f}" for each in heights)
     lines = (tag("path", d=f"M{at * WIDTH:.1f} 0v{HEIGHT}", class_=kind) for at, kind in marks)
-    return _framed([tag("path", d=f"M0 {HEIGHT}{tops}V{HEIGHT}", class_="columns"), *lines], name)
+    grey = tag("rect", width=f"{unknown * WIDTH:.1f}", height=HEIGHT, class_="unknown")
+    filled = tag("path", d=f"M0 {HEIGHT}{tops}V{HEIGHT}", class_="columns")
+    return _framed([grey, filled, *lines], name)
 
 
 def _framed(parts: Sequence[Html], name: str) -> Html:

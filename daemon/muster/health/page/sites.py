@@ -13,11 +13,11 @@ import msgspec
 from muster.health.page.collect import PageView
 from muster.health.page.markup import Html, columns, join, tag
 from muster.health.page.widgets import clock, dim, marked, program_link, section
-from muster_protocol.control.sites import RouteTraffic, SitesResult
+from muster_protocol.control.sites import RouteTraffic, SitesResult, TrafficRow
 from muster_protocol.programs import ingress
 from muster_protocol.units import format_duration, format_number
 
-MARKS_LISTED: Final = 4
+MARKS_LISTED: Final = 8
 QUIET_NAMED: Final = 6
 
 ENTRANCES: Final = (ingress.NAME, ingress.ADDRESS)
@@ -44,19 +44,27 @@ def sites(view: PageView, result: SitesResult | None, only: str = "") -> Html:
     quiet = [name for name in declared if name not in active]
     named = ", ".join(quiet[:QUIET_NAMED]) + (", \u2026" if len(quiet) > QUIET_NAMED else "")
     more = len(active) - len(shown)
+    title = f"Sites in the last {format_duration(result.last_s)}"
+    limit = ""
+    if result.known_s < result.last_s:
+        title = f"Sites since {clock(view.wall - result.known_s, view.wall)} UTC"
+        limit = f"The daemon on {view.status.name} started then. Other hosts may know more."
     return section(
-        f"Sites in the last {format_duration(result.last_s)}",
+        title,
         tag("div", *cards, class_="sites"),
         dim(f"Routes with fewer requests are not shown: {more}." if more > 0 else ""),
         tag("p", f"No requests: {named}.") if quiet else "",
+        dim(limit),
     )
 
 
 def _card(view: PageView, route: RouteTraffic, result: SitesResult) -> Html:
     last_s = result.last_s
     since = view.wall + result.ahead_s - last_s
-    marks = sorted(each for each in _marks(view, route.program) if since <= each.wall <= view.wall)
+    known_since = max(since, view.wall - result.known_s)
+    marks = sorted(x for x in _marks(view, route.program) if known_since <= x.wall <= view.wall)
     places = [((each.wall - since) / last_s, each.kind) for each in marks]
+    unknown = (known_since - since) / last_s
     minutes = [last_s / len(route.history) / 60] * len(route.history)
     minutes[-1] -= result.ahead_s / 60
     percent = format_number(round(100 * route.errors / max(route.requests, 1), 2))
@@ -65,7 +73,9 @@ def _card(view: PageView, route: RouteTraffic, result: SitesResult) -> Html:
 
     def chart(title: str, total: str, values: Sequence[float], peak: str) -> Html:
         top = max(values) or 1.0
-        svg = columns([value / top for value in values], places, f"{title} of {route.route}")
+        svg = columns(
+            [value / top for value in values], places, f"{title} of {route.route}", unknown
+        )
         words = tag("span", f"{title}: ", tag("b", total))
         return tag("div", tag("p", words, tag("small", peak if any(values) else "")), svg)
 
@@ -80,6 +90,7 @@ def _card(view: PageView, route: RouteTraffic, result: SitesResult) -> Html:
     return tag(
         "div",
         tag("h3", route.route, " ", tag("small", program_link(route.program))),
+        tag("p", _last_minute(route.last_minute)) if route.last_minute else "",
         chart("Requests", f"{route.requests:,}", requests, _peak(requests)),
         chart("Errors", errors, failed, _peak(failed)),
         chart("Response time", mean, times, f"up to {format_duration(max(times))}"),
@@ -87,6 +98,13 @@ def _card(view: PageView, route: RouteTraffic, result: SitesResult) -> Html:
         tag("ul", *listed) if listed else "",
         class_="host site",
     )
+
+
+def _last_minute(row: TrafficRow) -> str:
+    if not row.requests:
+        return "No requests in the last minute."
+    tone = "good" if not row.errors else "bad" if 2 * row.errors > row.requests else "warn"
+    return marked(tone, f"Last minute: {row.errors:,} of {row.requests:,} requests have failed.")
 
 
 def _peak(per_minute: Sequence[float]) -> str:

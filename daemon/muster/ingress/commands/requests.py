@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 from muster.control.cli.context import Command, Context, Exit
 from muster.control.cli.parser import Parser
 from muster.control.cli.render import Styled, local_time
-from muster.health.commands.moments import check_period, moment
+from muster.health.commands.moments import FUTURE, gap_text, period, search_time
 
 if TYPE_CHECKING:
     from collections.abc import Generator
@@ -50,9 +50,9 @@ def _arguments(parser: Parser) -> None:
         help="a host name or a program, perhaps with a path (default: all)",
     )
     parser.add_argument(
-        "--since", metavar="T", type=moment, help="an age such as 2h, or a time (default: 10m)"
+        "--since", metavar="T", type=search_time, help="an age such as 2h, or a time (default: 10m)"
     )
-    parser.add_argument("--until", metavar="T", type=moment, help="the same for the end")
+    parser.add_argument("--until", metavar="T", type=search_time, help="the same for the end")
     parser.add_argument(
         "--status",
         metavar="CODE,...",
@@ -76,19 +76,18 @@ def _statuses(text: str) -> list[str]:
 
 def _params(args: argparse.Namespace) -> dict[str, Any]:
     """A user may paste the address from a browser."""
-    check_period(args.since, args.until, follows=args.follow)
+    since, until = period(args.since, args.until, follows=args.follow)
     address = re.sub(r"^https?://|[?#].*", "", args.site)
     site, slash, path = address.partition("/")
     site = re.sub(r":\d+$", "", site).rstrip(".")
-    since = args.since
-    if since is None:
-        since = (args.until or time.time()) - (0.0 if args.follow else DEFAULT_SPAN_S)
+    if not since:
+        since = (until or time.time()) - (0.0 if args.follow else DEFAULT_SPAN_S)
     return {
         "site": site,
         "path": (slash + path).rstrip("/"),
         "statuses": tuple(dict.fromkeys(args.status or ())),
         "since": max(since, 0.0),
-        "until": args.until or 0.0,
+        "until": until,
     }
 
 
@@ -97,9 +96,12 @@ def _run(args: argparse.Namespace, context: Context) -> int:
     printer = _Printer(context)
     if args.follow:
         _follow(context, params, printer)
-    for item in context.requests.routes_requests(**params):
-        printer.show(item)
-    if printer.newest is None:
+    with context.terminal.spooling():
+        for item in context.requests.routes_requests(**params):
+            printer.show(item)
+    if printer.newest is None and params["since"] > time.time():
+        context.terminal.note(FUTURE)
+    elif printer.newest is None:
         _check_site(context, params["site"])
         end = local_time(params["until"]) if params["until"] else "now"
         scope = context.within_grants()
@@ -118,7 +120,7 @@ def _follow(context: Context, params: dict[str, Any], printer: _Printer) -> None
         return context.requests.routes_requests(**params | {"since": since, "follow": True})
 
     _check_site(context, params["site"], is_fatal=False)
-    follow_with(resumed(context, items), printer.show)
+    follow_with(context, resumed(context, items), printer.show)
 
 
 def _check_site(context: Context, site: str, *, is_fatal: bool = True) -> None:
@@ -135,7 +137,9 @@ def _check_site(context: Context, site: str, *, is_fatal: bool = True) -> None:
     error = None
     names = site.lower(), wildcard_for(site.lower())
     tasks = [row.program.task for row in rows if row.name == ingress.NAME and row.program]
-    if tasks and not ingress.has_access_log(tasks[0]):
+    if not (tasks or context.within_grants()):
+        error = NotFound("there is no ingress", "muster ingress enable --help")
+    elif tasks and not ingress.has_access_log(tasks[0]):
         hint = "repeat muster ingress enable with its options, and add --access-log --replace"
         error = NotFound("the ingress keeps no access log", hint)
     elif site and not any(site == each.program or each.name in names for each in routes):
@@ -175,7 +179,7 @@ class _Printer:
             else:
                 terminal.draw([self._line(each) for each in item.requests])
         for gap in item.gaps:
-            terminal.note(f"{gap.node}, {local_time(gap.wall)}: {gap.text}")
+            terminal.note(gap_text(gap.node, gap.wall, gap.text))
 
     def _line(self, request: Request) -> str:
         """The visitor's text comes last, so that it cannot imitate another column."""

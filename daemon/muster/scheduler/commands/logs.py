@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from muster.control.cli.context import Command, Exit
 from muster.control.cli.parser import count
-from muster.control.cli.render import local_time
+from muster.health.commands.moments import FUTURE, gap_text, period, search_time
 from muster.scheduler.commands import program_views as views
 from muster.scheduler.commands.program_status import listed
 from muster_protocol.errors import UsageError
@@ -25,7 +25,7 @@ LOGS_EXAMPLES = """
 muster logs web                # the newest hundred lines
 muster logs -f web             # and new ones, also when the program moves
 muster logs web --since 16:13 --until 16:15   # every line of that time
-muster logs web --since yesterday --grep Traceback
+muster logs web --since yesterday --grep 'order 4711'
 muster logs -q web             # without time, host, key and call
 muster logs shop/db            # of one member of a group
 muster logs shop/web@candidate # of its new versions, before they got the traffic
@@ -44,8 +44,6 @@ TAIL_MAX: Final = 100_000
 
 
 def _logs_arguments(parser: Parser) -> None:
-    from muster.health.commands.moments import moment
-
     parser.add_argument("name", metavar="NAME", nargs="?", help="a program")
     parser.add_argument(
         "--call", metavar="ID", help="the lines with this call or W3C trace id, of all programs"
@@ -59,9 +57,9 @@ def _logs_arguments(parser: Parser) -> None:
         help="the newest N (default: 100; all with --since, --until or --grep; 1000 with --call)",
     )
     parser.add_argument(
-        "--since", metavar="T", type=moment, default=0.0, help="an age such as 10m, or a time"
+        "--since", metavar="T", type=search_time, help="an age such as 10m, or a time"
     )
-    parser.add_argument("--until", metavar="T", type=moment, help="the same for the end")
+    parser.add_argument("--until", metavar="T", type=search_time, help="the same for the end")
     parser.add_argument("--grep", metavar="TEXT", help="only lines with exactly this text")
     parser.add_argument(
         "--instance", "--copy", metavar="I", default="", help="only this instance; see muster ps"
@@ -79,7 +77,7 @@ def _call_logs(args: argparse.Namespace, context: Context) -> int:
     if re.fullmatch("([0-9a-f]{16}){1,2}", args.call) is None:
         ids = "the 16 hex digits after call=, or the 32 of a W3C trace id"
         raise UsageError(f"--call takes {ids}, not {args.call!r}")
-    if args.until is not None or args.grep is not None:
+    if args.until or args.grep is not None:
         raise UsageError("--call cannot be combined with --until or --grep")
     if args.follow or args.instance or args.tail == 0:
         raise UsageError("--call cannot be combined with --follow, --instance or --tail 0")
@@ -119,6 +117,7 @@ def _is_member(context: Context, name: str, key: str) -> bool:
 def _logs(args: argparse.Namespace, context: Context) -> int:
     from muster.client.errors import NotFound
 
+    args.since, args.until = period(args.since, args.until, follows=args.follow)
     if args.failed and (args.follow or args.call is not None):
         raise UsageError("--failed cannot be combined with --follow or --call")
     if args.call is not None:
@@ -162,19 +161,28 @@ def _show(args: argparse.Namespace, context: Context, params: dict[str, Any], ke
         follow(context, resumed(context, FollowedLogs(context, params).items), view)
     has_lines = False
     shown = 0
-    for item in context.requests.programs_logs(**params):
-        shown += 1
-        has_lines = has_lines or args.failed or not item.is_note
-        if not item.epoch and is_search and not context.as_json:
-            context.terminal.note(f"{item.node}, {local_time(item.wall)}: {item.text}")
-        else:
-            context.show_item(item, view)
+    with context.terminal.spooling():
+        for item in context.requests.programs_logs(**params):
+            shown += bool(item.epoch)
+            has_lines = has_lines or args.failed or not item.is_note
+            if not item.epoch and is_search and not context.as_json:
+                context.terminal.note(gap_text(item.node, item.wall, item.text))
+            else:
+                context.show_item(item, view)
     if shown >= TAIL_MAX and args.tail is None:
         _note_limit(context)
-    if not has_lines and args.since > time.time():
-        context.terminal.note("--since is in the future: give a date, or 'yesterday 16:13'")
     if not has_lines and (args.failed or not (args.until or args.grep)):
         _check_empty_log(args, context, key)
+    if is_search and not shown:
+        context.terminal.note(_why_nothing(args))
+
+
+def _why_nothing(args: argparse.Namespace) -> str:
+    if args.since > time.time():
+        return FUTURE
+    if args.grep:
+        return "no line has exactly this text; upper and lower case differ"
+    return f"{args.name} has no lines of that time; a host keeps only its standard output and error"
 
 
 def _note_limit(context: Context) -> None:
@@ -188,21 +196,19 @@ def _note_limit(context: Context) -> None:
 
 def _selection(args: argparse.Namespace) -> dict[str, Any]:
     """The parameters that select lines by time, text and number. Errors: UsageError."""
-    from muster.health.commands.moments import check_period
-
-    check_period(args.since, args.until, follows=args.follow)
     if args.tail == 0 and not args.follow:
         raise UsageError("--tail 0 shows nothing, except new lines with --follow")
     if (args.tail or 0) > TAIL_MAX:
         raise UsageError(f"--tail is at most {TAIL_MAX}; with --since instead, all lines are shown")
     if args.grep is not None and (not args.grep or "\n" in args.grep):
         raise UsageError("--grep takes a text within one line")
-    selection = {"last": 100 if args.tail is None else args.tail, "since": max(args.since, 0.0)}
+    selection = {"last": 100 if args.tail is None else args.tail, "since": args.since}
     if not (args.since or args.until or args.grep):
         return selection
-    search = {"until": args.until or 0.0, "grep": args.grep or "", "whole": args.tail is None}
+    is_whole = args.tail is None and bool(args.since or not args.follow)
+    search = {"until": args.until, "grep": args.grep or "", "whole": is_whole}
     # A daemon of an earlier release does not get `whole`, and sends as many lines as it can.
-    return selection | search | ({"last": TAIL_MAX} if args.tail is None else {})
+    return selection | search | ({"last": TAIL_MAX} if is_whole else {})
 
 
 def _check_empty_log(args: argparse.Namespace, context: Context, key: str) -> None:

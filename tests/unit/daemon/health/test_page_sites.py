@@ -64,6 +64,14 @@ def test_a_site_has_its_totals_and_marks_at_the_times_of_releases_and_failovers(
     assert "removed.test" not in page
 
 
+def test_a_daemon_that_has_just_started_claims_nothing_about_earlier_times():
+    view = with_site()
+    page = document(replace(view, sites=replace(view.sites, known_s=600)))
+    assert re.search(r"Sites since \d\d:", words(page))
+    assert '<rect width="75.0" height="30" class="unknown">' in page
+    assert "Sites in the last 40 minutes" in words(document(view))
+
+
 def test_top_has_the_requests_of_a_programs_routes():
     (line,) = (x for x in map("".join, everything(with_site())) if x.startswith("  shop "))
     assert line.split()[-4:] == ["4800", "60", "40", "ms"]
