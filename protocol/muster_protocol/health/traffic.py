@@ -45,6 +45,8 @@ WINDOW_S: Final = 600.0
 RECENT_S: Final = 60.0
 QUIET_S: Final = 120.0
 FAILING_STEPS_MIN: Final = 4
+GAP_STEPS: Final = 3
+GAP_REQUESTS: Final = 60
 ERROR_SHARE: Final = 0.05
 OUTAGE_SHARE: Final = 0.5
 """These decide when the errors of a route are a problem, and when that is an outage."""
@@ -123,6 +125,15 @@ def _none(like: Traffic) -> Traffic:
     return Traffic(like.program)
 
 
+class _Failure(msgspec.Struct, frozen=True, order=True):
+    """A route's errors were this `share` of its requests for `span_s`, until `quiet_s` ago."""
+
+    is_down: bool
+    share: float
+    span_s: float
+    quiet_s: float
+
+
 class _RouteDay:
     """The `Totals.values` of one route: of each 10 s for an hour, and of each minute for a day."""
 
@@ -149,29 +160,41 @@ class _RouteDay:
             for start, end in itertools.pairwise(cuts)
         ]
 
-    def error_share(self, *, is_known: bool, now: float) -> tuple[float, float] | None:
-        """The share of errors since the first one in `WINDOW_S`, and the length of that time.
-
-        None unless the route keeps failing: errors in several steps over more than `RECENT_S` are
-        `ERROR_SHARE` of its requests. So a release or a failover alone is no problem. One that
-        `is_known` lasts until there are successes, and no error for `QUIET_S`.
-        """
-        requests, errors = (ring.last(WINDOW_S, now=now) for ring in self._fine[:2])
-        failing = [step for step, count in enumerate(errors) if count]
+    def failure(self, *, is_known: bool, now: float) -> _Failure | None:
+        """None unless the route keeps failing: in several steps over at least `RECENT_S`, errors
+        are `ERROR_SHARE` of its requests. So a release or a failover alone is no problem. One that
+        `is_known` lasts until there are successes, and no failing step for `QUIET_S`."""
+        requests, errors = (ring.last(WINDOW_S, now=now)[::-1] for ring in self._fine[:2])
+        used = [age for age, count in enumerate(requests) if count]
+        failing: list[int] = []
+        good: list[int] = []
+        for age in used:
+            if errors[age] >= requests[age] * ERROR_SHARE:
+                failing.append(age)
+                good = []
+            elif failing:
+                good.append(age)
+                if len(good) >= GAP_STEPS and sum(requests[x] for x in good) >= GAP_REQUESTS:
+                    break  # older errors belong to another incident
         if not failing:
             return None
-        first, last = failing[0], failing[-1]
-        share = sum(errors) / max(sum(requests[first:]), 1.0)
-        quiet_s = (len(errors) - 1 - last) * FINE_STEP_S
+
+        def share(ages: Sequence[int]) -> float:
+            return sum(errors[age] for age in ages) / sum(requests[age] for age in ages)
+
+        newest, oldest = failing[0], failing[-1]
+        overall = share(range(newest, oldest + 1))
+        quiet_s = newest * FINE_STEP_S
         if is_known:
-            has_recovered = quiet_s >= QUIET_S and any(requests[last + 1 :])
-            is_failing = share >= ERROR_SHARE / 2 and not has_recovered
+            is_failing = quiet_s < QUIET_S or newest == used[0]
         else:
-            is_lasting = (
-                len(failing) >= FAILING_STEPS_MIN and (last - first) * FINE_STEP_S >= RECENT_S
+            is_long = (
+                len(failing) >= FAILING_STEPS_MIN and oldest - newest >= RECENT_S / FINE_STEP_S
             )
-            is_failing = share >= ERROR_SHARE and is_lasting and quiet_s < RECENT_S
-        return (share, (len(errors) - first) * FINE_STEP_S) if is_failing else None
+            is_failing = is_long and overall >= ERROR_SHARE and quiet_s < RECENT_S
+        is_down = min(overall, share(used[:2])) > OUTAGE_SHARE
+        span_s = (oldest - newest + 1) * FINE_STEP_S
+        return _Failure(is_down, overall, span_s, quiet_s) if is_failing else None
 
 
 class ClusterTraffic:
@@ -207,24 +230,26 @@ class ClusterTraffic:
     ) -> Iterator[Problem]:
         """One for each program with a route that keeps answering with errors. `routes`: those that
         have backends, each with its program. `known`: the problems so far, by key."""
-        worst: dict[str, tuple[float, float, str]] = {}
+        worst: dict[str, tuple[_Failure, str]] = {}
         for name, program in routes:
             day = self._routes.get(name)
             is_known = f"{ERRORS_KEY}:{program}" in known
-            if day is not None and (found := day.error_share(is_known=is_known, now=now)):
-                worst[program] = max(worst.get(program, (0.0, 0.0, "")), (*found, name))
-        for program, (share, span_s, name) in worst.items():
-            steps = self.history(name, WINDOW_S, round(WINDOW_S / FINE_STEP_S), now=now)
-            recent = [each for each in steps if each.requests][-2:]
-            is_down = sum(x.errors for x in recent) > sum(x.requests for x in recent) * OUTAGE_SHARE
+            if day is not None and (found := day.failure(is_known=is_known, now=now)):
+                worst[program] = max(worst.get(program, (found, name)), (found, name))
+        for program, (failure, name) in worst.items():
             key = f"{ERRORS_KEY}:{program}"
+            text = (
+                f"{name} has answered {failure.share * 100:.0f} % of its requests with a server "
+                f"error for {rounded_duration(failure.span_s)}"
+            )
+            if failure.quiet_s >= RECENT_S / 2:
+                text += f", until {rounded_duration(failure.quiet_s)} ago"
             yield Problem(
                 key,
                 "",
-                Severity.ERROR if is_down and share > OUTAGE_SHARE else Severity.WARNING,
-                f"{name} has answered {share * 100:.0f} % of its requests with a server error "
-                f"in the last {rounded_duration(span_s)}",
-                f"see which with muster requests {program} --status 5xx, and why: "
-                f"muster logs {program} --since 10m",
-                known[key].since if key in known else wall - span_s,
+                Severity.ERROR if failure.is_down else Severity.WARNING,
+                text,
+                f"if a release began it, roll {program} back; to find the errors: "
+                f"muster requests {program} --status 5xx",
+                known[key].since if key in known else wall - failure.span_s,
             )

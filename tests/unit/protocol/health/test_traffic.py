@@ -70,6 +70,12 @@ def test_a_bad_release_is_an_error_after_a_minute_and_over_two_minutes_after_its
     assert found[-1] is None
 
 
+def test_a_stray_error_neither_dilutes_an_outage_nor_prolongs_a_failover():
+    before = [(10, 1)] + [(10, 0)] * 20
+    assert severities(before + [(10, 9)] * 7)[-1] is Severity.ERROR
+    assert not any(severities(before + [(10, 9)] * 3 + [(10, 0)] * 10))
+
+
 def test_a_broken_page_of_a_site_that_works_otherwise_is_a_warning():
     assert severities([(100, 10)] * 30)[-1] is Severity.WARNING
 
