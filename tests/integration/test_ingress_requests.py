@@ -190,6 +190,23 @@ def test_two_commands_lead_from_an_error_to_its_traceback(make_cluster):
     assert "no route" in sites.muster("requests", "shpo.test", code=5)
 
 
+def test_a_backend_that_closes_without_a_response_is_logged_and_counted(make_cluster):
+    sites = site_with_log(make_cluster(1))
+    (node,) = sites.cluster.nodes
+    sites.run("shop", 18000)
+    sites.serial("shop.test")
+    with ThreadPoolExecutor(12) as pool:  # this leaves idle connections between the proxies
+        list(pool.map(lambda _: sites.request("shop.test", path="/slow"), range(12)))
+    drops = [("POST", "/drop1", b"x"), ("POST", "/drop2", b""), ("GET", "/drop3", b"x")]
+    drops.append(("GET", "/drop4", None))
+    assert {sites.request("shop.test", *each) for each in drops} == {502}
+    wait_for(lambda: counted(node) == {"2xx": 12, "5xx": 4}, 30, "some errors are not counted")
+    lines = cli(node, "requests", "shop", "--status", "502").stdout.splitlines()
+    assert [line.partition(" without a response) ")[2] for line in lines] == [
+        f"{method} shop.test{path}" for method, path, _ in drops
+    ]
+
+
 def test_a_reader_gets_only_the_requests_of_its_programs_and_a_visitors_text_stays_text(
     make_cluster, tmp_path
 ):

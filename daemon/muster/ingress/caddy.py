@@ -59,6 +59,13 @@ by then, Go cuts that response short. This wrapper remembers where the body has 
 REPLAYED_HEADERS: Final = ("Idempotency-Key", "X-Idempotency-Key")
 """Go repeats even a POST with one of these if a reused connection closes without a response."""
 
+WRITES: Final[tuple[Json, ...]] = (
+    {"not": [{"method": ["GET", "HEAD", "OPTIONS"]}]},
+    {"header": {"Content-Length": []}},
+)
+"""If a backend closes without a response, HAProxy neither logs nor counts a request from a reused
+connection: it expects a repetition. So those that Go does not repeat get a new connection."""
+
 
 class Files(NamedTuple):
     """`given`: files with a chain and its key."""
@@ -180,8 +187,9 @@ def _http(settings: Settings, ask_port: int, *more: str) -> Json:
 
 def _https(settings: Settings) -> Json:
     replayed: list[Json] = [{"header": {name: []}} for name in REPLAYED_HEADERS]
+    once = [*WRITES, *replayed]
     routes: list[Json] = [
-        {"match": replayed, "handle": [BODY_GUARD, _proxy({"enabled": False})], "terminal": True},
+        {"match": once, "handle": [BODY_GUARD, _proxy({"enabled": False})], "terminal": True},
         {"handle": [BODY_GUARD, _proxy({"max_idle_conns_per_host": 256, "idle_timeout": "2m"})]},
     ]
     return {**_server(settings, settings.https_port, routes), "tls_connection_policies": [{}]}

@@ -11,7 +11,8 @@ HAProxy would use up its retries without any delay.
 **Reads and writes** have a backend each. Reads share idle connections, and Caddy repeats one if its
 connection closes without a response. It would do so once for each idle connection, so HAProxy
 counts the attempts, and allows two. The second one and all other requests get a new connection,
-which shows that the backend is still there before the first byte is sent.
+which shows that the backend is still there before the first byte is sent. The slot refuses the
+third attempt, so that it counts for the route.
 
 **Allowed networks** are matched against the decoded path in lower case. Backends differ in what
 else they normalize, such as `//`, `/../`, backslashes and `;parameters`. So an ambiguous path has
@@ -193,7 +194,6 @@ FORWARD: Final = """
     http-request set-header x-forwarded-proto https if {when}
     http-request set-header x-real-ip %[var(txn.client)] if {when}
     http-request track-sc0 req.fhdr({request_id}) if {when}
-    http-request return status 502 if {when} {{ sc_http_req_cnt(0) gt 2 }}
     http-request del-header {request_id} if {when}
     # In a tunnel for h2c, the client could write any header and any path.
     http-request del-header upgrade if {when} {{ req.hdr(upgrade) -i h2c }}
@@ -310,6 +310,7 @@ backend reads{slot} from common
 
 backend writes{slot} from common
     http-request deny deny_status 503 if {{ be_conn gt {share} }}
+    http-request deny deny_status 502 if {{ sc_http_req_cnt(0) gt 2 }}
     http-reuse never
     option http-server-close
     server none 127.0.0.1:{closed} backup

@@ -37,4 +37,6 @@ def explained(state: str, status: int) -> str:
         return "the client has left"
     if (state, status) == ("PR", 503):
         return OVERLOAD
+    if (state, status) == ("PR", 502):  # the third attempt of a read
+        return REASONS["SH"]
     return REASONS.get(state, "HAProxy has ended the request")

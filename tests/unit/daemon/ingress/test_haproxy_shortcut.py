@@ -104,4 +104,4 @@ def test_the_shortcut_changes_no_result(tmp_path: Path, monkeypatch: pytest.Monk
                 found = reply(short, path, headers)
                 assert found[1:] == reply(full, path, headers)[1:], (path, headers)
                 seen.add(found[:2])
-    assert seen >= {(True, 200), *((False, each) for each in (200, 308, 400, 403, 404, 502, 503))}
+    assert seen >= {(True, 200), *((False, each) for each in (200, 308, 400, 403, 404, 503))}
