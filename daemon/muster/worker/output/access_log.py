@@ -52,9 +52,13 @@ FREE_BYTES_MIN: Final = 256 * 2**20
 
 CLEANUP_INTERVAL_S: Final = 60.0
 
+NUMBER: Final = re.compile(r"[0-9]{1,12}")
+"""The name of a file. An administrator or a collector may leave others beside them."""
+
 TIME: Final = re.compile(rb'{"at":(\d{1,18})')
-RING_DROPS: Final = re.compile(rb"^(\d+) events? dropped\n", re.MULTILINE)
-"""HAProxy's own line after its ring buffer has been full."""
+RING_DROPS: Final = re.compile(rb"^(\d+) events? dropped\0?\n", re.MULTILINE)
+"""HAProxy's own line after its ring buffer has been full. It comes only with the next request, and
+release 3.0 ends it with a NUL."""
 
 
 class Dropped(msgspec.Struct, frozen=True):
@@ -71,9 +75,15 @@ def time_at(lines: bytes, offset: int) -> int:
     return int(found[1]) if found else 0
 
 
+def last_time(lines: bytes, end: int) -> int:
+    """The same for the line that ends there."""
+    return time_at(lines, lines.rfind(b"\n", 0, max(end - 1, 0)) + 1)
+
+
 def files_in(directory: Path) -> dict[int, Path]:
     """The files of the log by their numbers, the oldest first. Blocks."""
-    return dict(sorted((int(path.stem), path) for path in directory.glob(f"[0-9]*[0-9]{SUFFIX}")))
+    paths = (path for path in directory.glob(f"*{SUFFIX}") if NUMBER.fullmatch(path.stem))
+    return dict(sorted((int(path.stem), path) for path in paths))
 
 
 class AccessLog:
@@ -91,6 +101,8 @@ class AccessLog:
         self._logger = logger
         self._files = _Files(directory)
         self._waiting = bytearray()
+        self._newest_at = 0
+        """The time of the last line that has come."""
         self._has_work = trio.Event()
 
     @contextlib.contextmanager
@@ -126,21 +138,23 @@ class AccessLog:
                     await self._clock.sleep(READ_INTERVAL_S)
 
     def _add(self, lines: bytes) -> None:
-        if b" dropped\n" in lines:
-            self._drop(sum(map(int, RING_DROPS.findall(lines))), lines)
+        if b" dropped" in lines:
+            for found in RING_DROPS.finditer(lines):
+                self._drop(int(found[1]), last_time(lines, found.start()) or self._newest_at)
             lines = RING_DROPS.sub(b"", lines)
+        self._newest_at = last_time(lines, len(lines)) or self._newest_at
         if len(self._waiting) + len(lines) > BUFFER_BYTES_MAX:
-            self._drop(lines.count(b"\n"), lines)
+            self._drop(lines.count(b"\n"), time_at(lines, 0))
         else:
             self._waiting += lines
         self._has_work.set()
 
-    def _drop(self, count: int, lines: bytes) -> None:
-        """The gap begins with the first of these lines."""
+    def _drop(self, count: int, since: int) -> None:
+        """`since`: 0 if it is unknown."""
         if count:
             now = round(self._clock.wall() * 1e6)
             before = self.dropped or Dropped(now, 0, now)
-            at = min(before.at, time_at(lines, 0) or now)
+            at = min(before.at, since or now)
             self.dropped = Dropped(at, before.dropped + count, now)
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -166,13 +180,15 @@ class AccessLog:
         lines, self._waiting = bytes(self._waiting), bytearray()
         reported = self.dropped
         report = msgspec.json.encode(reported) + b"\n" if reported else b""
+        # A search takes the first line of a file for its oldest one.
+        data = report + lines if time_at(report, 0) <= time_at(lines, 0) else lines + report
         wall = self._clock.wall()
         try:
-            await self._offload.run(partial(self._files.append, report + lines, wall), kind="log")
+            await self._offload.run(partial(self._files.append, data, wall), kind="log")
         except OSError as error:
             if reported is None:
                 self._logger.error("requests.lost", why=str(error))
-            self._drop(lines.count(b"\n"), lines)
+            self._drop(lines.count(b"\n"), time_at(lines, 0))
             return
         if reported is not None and self.dropped is not None:  # more may have been dropped since
             count = self.dropped.dropped - reported.dropped

@@ -22,6 +22,7 @@ from muster.worker.output.access_log import (
     AccessLog,
     Dropped,
     files_in,
+    last_time,
     time_at,
 )
 from muster.worker.output.log_readers import blocks_of
@@ -143,7 +144,7 @@ class _Finder:
                 self.note_drops(msgspec.json.decode(line, type=Dropped))
             block = _DROPS.sub(b"", block)
         first = time_at(block, 0)
-        if self._is_outside(first, time_at(block, block.rfind(b"\n", 0, -1) + 1)):
+        if self._is_outside(first, last_time(block, len(block))):
             return
         if self._status is not None:
             places = (found.start() for found in self._status.finditer(block))

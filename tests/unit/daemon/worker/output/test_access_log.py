@@ -169,3 +169,26 @@ async def test_each_line_is_kept_or_counted_and_the_sender_never_waits(
             await stream.send_all(line(now))
             await until(lambda: sum(accounted()) == 10_001)
     assert accounted()[1] > 0
+
+
+@pytest.mark.parametrize("notice", [b"7 events dropped\n", b"7 events dropped\0\n"])
+async def test_a_full_ring_is_reported_for_the_time_after_the_last_line(log, notice):
+    """HAProxy says it only with the next request, which may come much later."""
+    now = BootClock().wall()
+    log._add(line(now - 900, "/a") + line(now - 600, "/b"))
+    log._add(notice + line(now, "/c"))
+    await log._write()
+    assert search(log).paths == ["/a", "/b", "/c"]
+    (note,) = search(log, now - 500, now - 400).notes
+    assert "dropped 7 requests" in note
+    before = search(log, now - 1_000, now - 800)
+    assert (before.paths, before.notes) == (["/a"], [])
+
+
+@pytest.mark.parametrize("name", ["2027-01-05.jsonl", "17.copy2.jsonl"])
+def test_a_file_of_somebody_else_is_left_alone(log, name):
+    write(log, START, line(START, "/a"))
+    (log.directory / name).write_bytes(line(START, "/b"))
+    assert search(log).paths == ["/a"]
+    log._files.delete_old(START + 1e9)
+    assert [path.name for path in log.directory.glob("*.jsonl")] == [name]
