@@ -278,9 +278,12 @@ class Server(msgspec.Struct, eq=False, kw_only=True):
     async def _search(self, frames: Frames, request: LogsWanted) -> None:
         """A slow reader holds the search up, so that no more than one reply is in memory."""
         assert request.search is not None
+        # Without any reply, a worker that ends now would look like an older one that has no lines.
+        await frames.send(encode(LogLines((), progress=Progress.GOING)))
         if request.search.requests is None:
             await self.logs.flushed()
-            replies = find_lines(self.logs.directory, request)
+            gaps = tuple(self.logs.gaps.get(request.name, ()))
+            replies = find_lines(self.logs.directory, request, gaps)
         else:
             replies = find_requests(self.access_log, request)
         step = functools.partial(next, replies, None)

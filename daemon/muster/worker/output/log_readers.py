@@ -5,21 +5,25 @@ from __future__ import annotations
 import contextlib
 import math
 import os
-from collections.abc import Generator, Iterator
+from collections.abc import Generator, Iterator, Sequence
 from pathlib import Path
 from typing import BinaryIO, Final
 
 from muster.worker.output.logs import NOTE, older
 from muster_protocol.agents.log_labels import unlabelled
+from muster_protocol.units import rounded_duration
 from muster_protocol.worker.messages import LogLine, LogLines, LogsWanted, Progress, gap_note
 
 BLOCK_BYTES: Final = 64 * 1024
 
 DELETED: Final = "it has no earlier lines, because a host keeps only a program's newest output"
+DROPPED: Final = "it has dropped lines within {}: its disk was slow or full"
 
 
-def find_lines(directory: Path, wanted: LogsWanted) -> Generator[LogLines]:
-    """The replies to a search. Each step blocks. Errors: OSError."""
+def find_lines(
+    directory: Path, wanted: LogsWanted, gaps: Sequence[tuple[float, float]] = ()
+) -> Generator[LogLines]:
+    """The replies to a search. `gaps`: as in `Logs`. Each step blocks. Errors: OSError."""
     assert wanted.search is not None
     since = wanted.since_wall
     until = wanted.search.until_wall or math.inf
@@ -40,7 +44,12 @@ def find_lines(directory: Path, wanted: LogsWanted) -> Generator[LogLines]:
                 found = _lines_in(block, text, since, until)
                 if lines := tuple(each for each in found if wanted.slot in ("", each.slot)):
                     yield LogLines(lines, progress=Progress.GOING)
-    yield LogLines((), progress=Progress.DONE)
+    notes = (
+        gap_note(first, DROPPED.format(rounded_duration(max(1.0, last - first))))
+        for first, last in gaps
+        if first <= until and last >= since
+    )
+    yield LogLines(tuple(notes), progress=Progress.DONE)
 
 
 def _open(path: Path, files: contextlib.ExitStack) -> BinaryIO | None:
@@ -125,7 +134,7 @@ class Tail:
     def _next_block(self) -> list[LogLine] | None:
         if self._file is None:
             return None
-        data = self._file.read(BLOCK_BYTES)
+        data = self._file.read(BLOCK_BYTES) + self._file.readline()  # a damaged one may be longer
         complete_bytes = data.rfind(b"\n") + 1
         self._file.seek(complete_bytes - len(data), os.SEEK_CUR)
         if not complete_bytes:

@@ -70,6 +70,10 @@ for a moment."""
 CLEANUP_INTERVAL_S: Final = 60.0
 """How often the worker deletes old output."""
 
+GAP_DISTANCE_S: Final = 60.0
+GAPS_MAX: Final = 100
+"""Gaps in a program's output become one if they are closer, or if there are more."""
+
 OUTPUT: Final = b">"
 NOTE: Final = b"!"
 
@@ -90,6 +94,9 @@ class Logs:
         """The output of jobs for those who wait for them, by program and epoch."""
         self.noted: dict[str, str] = {}
         """The newest note about each class with keys."""
+        self.gaps: dict[str, list[tuple[float, float]]] = {}
+        """The first and the last time of lines that were dropped, by program. They are in memory,
+        because the disk may be full."""
         self._waiting: dict[str, _Buffer] = {}
         self._has_lines = trio.Event()
         """Set until all lines are written."""
@@ -143,10 +150,21 @@ class Logs:
             if not self._is_losing:
                 self._logger.error("output.lost", programs=sorted(waiting), why=str(error))
             self._is_losing = True
+        for name, buffer in waiting.items():
+            if gap := buffer.gap:
+                self._add_gap(name, *gap)
         if not self._waiting:
             self._has_lines = trio.Event()
         self.written.set()
         self.written = trio.Event()
+
+    def _add_gap(self, name: str, first: float, last: float) -> None:
+        gaps = self.gaps.setdefault(name, [])
+        if gaps and 0.0 <= first - gaps[-1][1] < GAP_DISTANCE_S:
+            first, _ = gaps.pop()
+        gaps.append((first, last))
+        if len(gaps) > GAPS_MAX:
+            gaps[:2] = [(gaps[0][0], gaps[1][1])]
 
 
 class InstanceLog:
@@ -285,10 +303,20 @@ class _Buffer:
         self._chunks: deque[tuple[int, _Chunk]] = deque()
         """With the size of each."""
         self._lost = 0
+        self._first_wall = 0.0
+        self.is_written = False
+
+    @property
+    def gap(self) -> tuple[float, float] | None:
+        """After the write: the times between which lines are missing."""
+        if self.is_written and not self._lost:
+            return None
+        return self._first_wall, self._chunks[0 if self.is_written else -1][1].wall
 
     def add(self, chunk: _Chunk, *, bytes_max: int) -> None:
         """Add lines. If that is too much, drop the oldest ones: the newest say why it ended."""
         size = chunk.size
+        self._first_wall = self._first_wall or chunk.wall
         self._chunks.append((size, chunk))
         self.size += size
         while self.size > bytes_max and len(self._chunks) > 1:
@@ -321,8 +349,11 @@ def _write(directory: Path, waiting: Mapping[str, _Buffer]) -> None:
         lines = buffer.stamped()
         if path.exists() and path.stat().st_size + len(lines) > FILE_BYTES_MAX:
             path.replace(older(path))
-        with path.open("ab") as file:
-            file.write(lines)
+        with path.open("ab+") as file:
+            # A power failure or a full disk may have torn the last line.
+            is_torn = file.tell() and os.pread(file.fileno(), 1, file.tell() - 1) != b"\n"
+            file.write(b"\n" + lines if is_torn else lines)
+        buffer.is_written = True
 
 
 def _delete_old(

@@ -14,7 +14,7 @@ import trio
 from muster.base.logs import make_logger
 from muster.base.world import TrioClock
 from muster.worker.output import logs as module
-from muster.worker.output.log_readers import Tail
+from muster.worker.output.log_readers import Tail, find_lines
 from muster.worker.output.logs import (
     CLOCK_GRACE_S,
     LINE_BYTES,
@@ -27,7 +27,7 @@ from muster.worker.output.logs import (
 from muster_protocol.agents.traces import LABEL_END, label
 from muster_protocol.programs.exchange import RunInstance
 from muster_protocol.programs.records import Task
-from muster_protocol.worker.messages import LogLine
+from muster_protocol.worker.messages import LogLine, LogsWanted, Search
 from testkit.peer_nodes import until
 
 T = TypeVar("T")
@@ -177,8 +177,9 @@ async def test_a_late_reader_learns_that_lines_are_missing(
     assert (note.is_note, note.text.startswith("lines are missing"), last.text) == (True, True, "3")
 
 
-async def test_damaged_lines_are_left_out(logs: Logs, read: Read) -> None:
-    (logs.directory / "web").write_bytes(b"\0" * 100 + b"\n\n")
+@pytest.mark.parametrize("damage", [bytes(100) + b"\n\n", b"1734567890.1", bytes(100_000)], ids=len)
+async def test_damaged_lines_are_left_out(logs: Logs, read: Read, damage: bytes) -> None:
+    (logs.directory / "web").write_bytes(damage)
     await write(logs, b"hello")
     assert [line.text for line in read()] == ["hello"]
 
@@ -233,6 +234,27 @@ async def test_lost_output_is_reported_once(logs: Logs, log_text: io.StringIO) -
     await write(logs, b"hello")
     await write(logs, b"hello")
     assert log_text.getvalue().count("output.lost") == 1
+
+
+@pytest.mark.parametrize("disk", ["full", "slow"])
+async def test_a_search_names_dropped_lines_whatever_text_it_wants(
+    logs: Logs, monkeypatch: pytest.MonkeyPatch, disk: str
+) -> None:
+    def notes(since: float, name: str = "web") -> list[str]:
+        wanted = LogsWanted(name, since_wall=since, containing="order", search=Search())
+        replies = find_lines(logs.directory, wanted, logs.gaps.get(name, ()))
+        return [line.text for reply in replies for line in reply.lines]
+
+    monkeypatch.setattr(module, "BUFFER_BYTES_MAX", 200 if disk == "slow" else 10_000)
+    if disk == "full":
+        (logs.directory / "web").symlink_to("/dev/full")
+    copy_of(logs, "other").write(b"hello")
+    copy_of(logs).write(b"order 4711")
+    copy_of(logs).write(bytes(200))
+    await logs.flushed()
+    (note,) = notes(WALL - 1)
+    assert "dropped" in note
+    assert notes(WALL + 1) == notes(WALL - 1, "other") == []
 
 
 @pytest.mark.parametrize("key", ["", "a] b", "é call=0123456789abcdef"])
