@@ -155,6 +155,18 @@ def test_programs_run_on_through_an_upgrade_and_the_way_back(
     assert_nothing_was_skipped(cluster)
 
 
+def test_logs_since_shows_more_than_the_newest_lines_of_an_older_daemon(
+    make_cluster: Callable[..., LocalCluster], before_keepers: Path
+) -> None:
+    cluster = make_cluster(1)
+    (node,) = cluster.nodes
+    node.start(environment(before_keepers))
+    node.worker = launch(WORKER, node.config_path, environ=environment(before_keepers))
+    cluster.wait_for_leader()
+    muster(node, "run", "--name", "app", "--", "sh", "-c", "seq 300; exec sleep 1000")
+    assert len(muster(node, "logs", "app", "--quiet", "--since", "1h").split()) == 300
+
+
 def hosts(node: LocalNode) -> int:
     """How many hosts run programs."""
     listing = ask(node, "programs.list")

@@ -242,7 +242,7 @@ class BaseClient:
         try:
             connection = _Connection(self._target, self._name, deadline)
             self.was_reached = True
-            connection.send(to_bytes(request), deadline)
+            connection.send(to_bytes(calls.for_minor(request, connection.server.minor)), deadline)
             while True:
                 until = None if item_timeout_s is None else time.monotonic() + item_timeout_s
                 message = connection.receive(until)

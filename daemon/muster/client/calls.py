@@ -428,6 +428,12 @@ def build_request(method: str, params: Params, *, request_id: int = 1) -> Reques
     return _encoded_request(method, params, request_id)[0]
 
 
+def for_minor(request: Request, minor: int) -> Request:
+    """The request without the `ADDED` parameters that this daemon would refuse."""
+    known = {name: value for name, value in request.params.items() if ADDED.get(name, 0) <= minor}
+    return msgspec.structs.replace(request, params=known)
+
+
 def _encoded_request(method: str, params: Params, request_id: int) -> tuple[Request, bytes]:
     defaults = _defaults(type(params))
     given = {
