@@ -165,6 +165,7 @@ def test_logs_since_shows_more_than_the_newest_lines_of_an_older_daemon(
     cluster.wait_for_leader()
     muster(node, "run", "--name", "app", "--", "sh", "-c", "seq 300; exec sleep 1000")
     assert len(muster(node, "logs", "app", "--quiet", "--since", "1h").split()) == 300
+    assert "release 0.7" in muster(node, "logs", "app", "--grep", "7", code=2)
 
 
 def hosts(node: LocalNode) -> int:

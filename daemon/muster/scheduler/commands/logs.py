@@ -144,7 +144,12 @@ def _logs(args: argparse.Namespace, context: Context) -> int:
         **({"member": member} if member else {}),
         **({"failed": True} if args.failed else {}),
     }
-    _show(args, context, params, key)
+    try:
+        _show(args, context, params, key)
+    except UsageError:
+        if (args.until or args.grep) and _has_old_daemon(context):
+            raise UsageError("--until and --grep need a daemon of release 0.7 or later") from None
+        raise
     return Exit.OK
 
 
@@ -169,8 +174,8 @@ def _show(args: argparse.Namespace, context: Context, params: dict[str, Any], ke
                 context.terminal.note(gap_text(item.node, item.wall, item.text))
             else:
                 context.show_item(item, view)
-    if shown >= TAIL_MAX and args.tail is None:
-        _note_limit(context)
+    if shown >= TAIL_MAX and args.tail is None and _has_old_daemon(context):
+        context.terminal.note("this daemon's release sends no more, so earlier lines are missing")
     if not has_lines and (args.failed or not (args.until or args.grep)):
         _check_empty_log(args, context, key)
     if is_search and not shown:
@@ -185,13 +190,11 @@ def _why_nothing(args: argparse.Namespace) -> str:
     return f"{args.name} has no lines of that time; a host keeps only its standard output and error"
 
 
-def _note_limit(context: Context) -> None:
+def _has_old_daemon(context: Context) -> bool:
     from muster_protocol.base.features import LOG_SEARCHES
 
-    if (server := context.client.server) and not LOG_SEARCHES.in_control(server.minor):
-        context.terminal.note(
-            "this daemon's release sends no more lines, so earlier ones are missing"
-        )
+    context.requests.status()  # the client does not keep the connection of a stream
+    return bool((server := context.client.server) and not LOG_SEARCHES.in_control(server.minor))
 
 
 def _selection(args: argparse.Namespace) -> dict[str, Any]:
