@@ -252,6 +252,22 @@ def test_a_reader_gets_only_the_requests_of_its_programs_and_a_visitors_text_sta
             assert not [x for x in ("alert(1)", "salaries", "stranger", "/slow") if x in shown]
 
 
+def test_a_client_that_leaves_a_slow_site_counts_as_no_response(make_cluster):
+    sites = site_with_log(make_cluster(1))
+    (node,) = sites.cluster.nodes
+    sites.run("shop", 18000)
+    sites.serial("shop.test")
+    assert sites.request("shop.test", path="/status/400/b%c3%bccher") == 400
+    with sites.connect("shop.test") as connection:
+        connection.sendall(b"GET /hang HTTP/1.1\r\nHost: shop.test\r\n\r\n")
+        wait_for(lambda: "/hang" in sites.ledger.read_text(), TIMEOUT_S, "it has not arrived")
+    wait_for(lambda: counted(node) == {"4xx": 1, "none": 1}, 30, "it is not counted")
+    assert [row["path"] for row in logged(node, "--status", "0")] == ["/hang"]
+    assert [row["status"] for row in logged(node, "--status", "4xx")] == [400]
+    assert len(logged(node, "shop/status/400/bücher")) == 1
+    wait_for(lambda: "clients of 1 have left" in fetched(node, "/"), 30, "the page lacks it")
+
+
 def test_a_route_that_keeps_failing_is_a_problem_although_its_program_is_healthy(make_cluster):
     sites = Sites(make_cluster(1))
     sites.enable("--internal", "*")

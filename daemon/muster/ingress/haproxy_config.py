@@ -179,6 +179,7 @@ frontend traffic from common
 {forward}
     http-response track-sc1 \
         date(0,ms),sub(txn.began),map_int({times_file},{slowest}),concat(:,txn.slot) table {times}
+    http-response track-sc2 str(4xx),concat(:,txn.slot) table {times} if {{ status 400:499 }}
     acl closes var(txn.bank),concat(closes),{find} -m found
     http-after-response set-header {close} 1 if closes !{{ status 101 }}
     use_backend reads%[var(txn.slot)] if is_read !has_body {{ sc_http_req_cnt(0) eq 1 }}

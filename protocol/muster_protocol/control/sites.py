@@ -36,11 +36,13 @@ class SitesParams(Params, frozen=True, kw_only=True):
 
 class TrafficRow(Result, frozen=True, kw_only=True):
     """The requests of one period on all hosts. `errors`: those with a status from 500. `mean_s`:
-    the time until a backend's response has begun; None if there was none."""
+    the time until a backend's response has begun; None if there was none. `abandoned`: those whose
+    client has left before that."""
 
     requests: int
     errors: int
     mean_s: float | None
+    abandoned: int = 0
 
 
 class RouteTraffic(TrafficRow, frozen=True, kw_only=True):

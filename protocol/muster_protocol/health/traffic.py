@@ -21,7 +21,8 @@ from muster_protocol.health.problems import Problem
 from muster_protocol.types import Severity, UInt
 from muster_protocol.units import rounded_duration
 
-CLASSES: Final = ("1xx", "2xx", "3xx", "4xx", "5xx")
+CLASSES: Final = ("1xx", "2xx", "3xx", "4xx", "5xx", "none")
+"""The last one is for a client that has left before the response."""
 
 BOUNDS_MS: Final = (
     *(0, 1, 2, 3, 5, 7, 10, 15, 20, 25, 35, 50, 70, 100, 150, 200, 250, 350, 500, 700, 1_000),
@@ -56,7 +57,7 @@ class Traffic(msgspec.Struct, frozen=True, array_like=True):
     """The responses of one route, by their class of status and by the bucket of their time."""
 
     program: str
-    statuses: Annotated[tuple[UInt, ...], msgspec.Meta(min_length=5, max_length=5)] = (0,) * 5
+    statuses: Annotated[tuple[UInt, ...], msgspec.Meta(min_length=6, max_length=6)] = (0,) * 6
     times: dict[int, UInt] = {}
 
     def plus(self, newer: Traffic) -> Traffic:
@@ -71,17 +72,19 @@ class Traffic(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Totals(msgspec.Struct, frozen=True, array_like=True):
-    """`errors`: responses with a status from 500. `seconds`: the sum of the `timed` ones' times."""
+    """`errors`: responses with a status from 500. `seconds`: the sum of the `timed` ones' times.
+    `abandoned`: requests whose client has left before the response."""
 
     program: str
     requests: float = 0.0
     errors: float = 0.0
     timed: float = 0.0
     seconds: float = 0.0
+    abandoned: float = 0.0
 
     @property
-    def values(self) -> tuple[float, float, float, float]:
-        return self.requests, self.errors, self.timed, self.seconds
+    def values(self) -> tuple[float, ...]:
+        return self.requests, self.errors, self.timed, self.seconds, self.abandoned
 
     @property
     def mean_s(self) -> float | None:
@@ -115,8 +118,9 @@ class OwnTraffic:
             if free_chars <= 0:
                 break
             free_chars -= len(name) + len(new.program) + 40
-            counts = sum(new.statuses), new.statuses[-1], sum(new.times.values())
-            report[name] = Totals(new.program, *counts, new.seconds)
+            *_, errors, abandoned = new.statuses
+            counts = sum(new.statuses), errors, sum(new.times.values())
+            report[name] = Totals(new.program, *counts, new.seconds, abandoned)
             del self._unreported[name]
         return report
 
@@ -140,8 +144,8 @@ class _RouteDay:
     def __init__(self) -> None:
         self.program = ""
         self.added_at = 0.0
-        self._fine = [Ring(HOUR_S, step_s=FINE_STEP_S, of_sums=True) for _ in range(4)]
-        self._coarse = [Ring(DAY_S, step_s=STEP_S, of_sums=True) for _ in range(4)]
+        self._fine = [Ring(HOUR_S, step_s=FINE_STEP_S, of_sums=True) for _ in range(5)]
+        self._coarse = [Ring(DAY_S, step_s=STEP_S, of_sums=True) for _ in range(5)]
 
     def add(self, totals: Totals, *, now: float) -> None:
         self.program = totals.program
@@ -198,7 +202,7 @@ class _RouteDay:
 
 
 class ClusterTraffic:
-    """The requests of all hosts in the last day. A route that has had any takes 28 KiB."""
+    """The requests of all hosts in the last day. A route that has had any takes 35 KiB."""
 
     def __init__(self) -> None:
         self._routes: dict[str, _RouteDay] = {}

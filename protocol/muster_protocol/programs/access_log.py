@@ -7,6 +7,7 @@ files. `muster requests` searches those of all hosts.
 from __future__ import annotations
 
 from typing import Annotated, Final
+from urllib.parse import unquote
 
 import msgspec
 
@@ -22,9 +23,12 @@ KEEP_MIN_S: Final = 3_600.0
 KEEP_MAX_S: Final = 366 * 86_400.0
 BYTES_MIN: Final = 2**20
 
-STATUS: Final = r"^[1-5](xx|[0-9][0-9])\Z"
+LEFT_EARLY: Final = ("CR", "CQ", "CC", "CH")
+"""The termination states of a client that has left before the response."""
+
+STATUS: Final = r"^(0|[1-5](xx|[0-9][0-9]))\Z"
 Status = Annotated[str, msgspec.Meta(pattern=STATUS)]
-"""A status such as 404, or a class such as 5xx."""
+"""A status such as 404, a class such as 5xx, or 0."""
 
 
 class Limits(Record, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -58,6 +62,11 @@ class Request(msgspec.Struct, frozen=True, gc=False):
     """HAProxy's termination state; "--" for an ordinary end."""
 
 
+def status_sent(status: int, termination: str) -> int:
+    """HAProxy notes a status of its own for a client that has left before the response."""
+    return 0 if status < 0 or termination in LEFT_EARLY else status
+
+
 class Selection(msgspec.Struct, frozen=True, array_like=True):
     """`site`: a host name, a wildcard or a program; "" for all. `path`: only this one, and those
     below it. `statuses`: only these, unless there are none."""
@@ -66,8 +75,15 @@ class Selection(msgspec.Struct, frozen=True, array_like=True):
     path: str = ""
     statuses: tuple[Status, ...] = ()
 
+    def has_status(self, status: int) -> bool:
+        return (
+            not self.statuses
+            or str(status) in self.statuses
+            or f"{status // 100}xx" in self.statuses
+        )
+
     def has_site(self, host: str, program: str, path: str) -> bool:
         site = self.site
         if site not in ("", host, program) and site.lower() not in (host, wildcard_for(host)):
             return False
-        return not self.path or f"{path}/".startswith(f"{self.path}/")
+        return not self.path or unquote(f"{path}/").startswith(unquote(f"{self.path}/"))

@@ -4,7 +4,7 @@ On the host nN, it listens on NETWORK.N. It writes each POST into the ledger, an
 requests after SIGTERM. `/drop` closes the connection without a response, and `/echo` upgrades it.
 `/invalid` answers with a space in a header's name. `/noted` enters the ledger, whatever its body.
 `/headers` answers with as many headers, and as many bytes of them, as the ingress promises to pass.
-`/status/500/…` answers with that status, and `/slow` after 0.3 s.
+`/status/500/…` answers with that status, `/slow` after 0.3 s, and `/hang` not at all.
 """
 
 import hashlib
@@ -44,9 +44,11 @@ class Handler(BaseHTTPRequestHandler):
             lines = b"".join(b"X-%03d: %s\r\n" % (n, b"x" * 247) for n in range(255))
             self.wfile.write(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n%s\r\n" % lines)
             return
-        if self.path == "/noted":
+        if self.path in ("/noted", "/hang"):
             with open(LEDGER, "a") as ledger:
                 ledger.write(f"{NAME} {self.path}\n")
+        if self.path == "/hang":
+            time.sleep(600)  # a site that hangs: the test's client leaves, and does not wait
         if self.path != "/echo":
             self.reply(headers=dict(self.headers), path=self.path)
             return

@@ -81,7 +81,9 @@ class SiteHandlers(Handlers[HealthHandlerContext]):
 
 def _row(totals: Totals) -> p.TrafficRow:
     requests, errors = round(totals.requests), round(totals.errors)
-    return p.TrafficRow(requests=requests, errors=errors, mean_s=totals.mean_s)
+    return p.TrafficRow(
+        requests=requests, errors=errors, mean_s=totals.mean_s, abandoned=round(totals.abandoned)
+    )
 
 
 def _require_program(caller: Caller, *names: str) -> None:

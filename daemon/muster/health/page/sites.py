@@ -103,8 +103,11 @@ def _card(view: PageView, route: RouteTraffic, result: SitesResult) -> Html:
 def _last_minute(row: TrafficRow) -> str:
     if not row.requests:
         return "No requests in the last minute."
-    tone = "good" if not row.errors else "bad" if 2 * row.errors > row.requests else "warn"
-    return marked(tone, f"Last minute: {row.errors:,} of {row.requests:,} requests have failed.")
+    tone = "warn" if row.errors else "good"
+    text = f"Last minute: {row.errors:,} of {row.requests:,} requests have failed"
+    if row.abandoned:
+        text += f", and the clients of {row.abandoned:,} have left without a response"
+    return marked("bad" if 2 * (row.errors + row.abandoned) > row.requests else tone, f"{text}.")
 
 
 def _peak(per_minute: Sequence[float]) -> str:

@@ -58,7 +58,7 @@ def _arguments(parser: Parser) -> None:
         metavar="CODE,...",
         type=_statuses,
         action="extend",
-        help="only these, such as 404 or 5xx",
+        help="only these, such as 404 or 5xx; 0 is a request without a response",
     )
     parser.add_argument(
         "-f", "--follow", action="store_true", help="show new requests, until Ctrl-C"
@@ -156,16 +156,22 @@ def _logs_command(failure: Request) -> str:
     return shlex.join(["muster", "logs", failure.program, "--since", since, "--until", until])
 
 
+@functools.lru_cache
+def _source(program: str, backend: str, termination: str, status: int) -> str:
+    """Name the program and its backend. Add the reason if the request has ended abnormally."""
+    from muster.ingress.terminations import explained
+
+    source = "@".join(filter(None, (program, backend))) or "-"
+    return f"{source} ({reason})" if (reason := explained(termination, status)) else source
+
+
 class _Printer:
     """Shows requests, and remembers the `newest` one, and the newest `failure` of a program."""
 
     def __init__(self, context: Context) -> None:
-        from muster.ingress.terminations import explained
-
         self.newest: Request | None = None
         self.failure: Request | None = None
         self._context = context
-        self._explained = functools.cache(explained)
         self._time = functools.lru_cache(maxsize=1)(local_time)
 
     def show(self, item: RequestsItem) -> None:
@@ -183,13 +189,11 @@ class _Printer:
 
     def _line(self, request: Request) -> str:
         """The visitor's text comes last, so that it cannot imitate another column."""
-        backend = "@".join(filter(None, (request.program, request.backend))) or "-"
-        reason = self._explained(request.termination, request.status)
+        source = _source(request.program, request.backend, request.termination, request.status)
         line = (
             f"{self._time(int(request.wall))} {request.node} {request.client} "
-            f"{request.status or '-'} {request.duration_s * 1e3:.0f}ms {request.size_bytes}B "
-            f"{backend} {f'({reason}) ' if reason else ''}"
-            f"{request.method} {request.host}{request.path}"
+            f"{request.status} {request.duration_s * 1e3:.0f}ms {request.size_bytes}B "
+            f"{source} {request.method} {request.host}{request.path}"
         )
         return Styled(line, "bad") if request.status >= 500 else line
 

@@ -8,6 +8,7 @@ of a line, because JSON escapes the quotes in a text.
 from __future__ import annotations
 
 import contextlib
+import functools
 import math
 import os
 import re
@@ -26,7 +27,8 @@ from muster.worker.output.access_log import (
     time_at,
 )
 from muster.worker.output.log_readers import blocks_of
-from muster_protocol.programs.access_log import Request, Selection
+from muster_protocol.programs.access_log import Request, Selection, status_sent
+from muster_protocol.types import Address
 from muster_protocol.units import rounded_duration
 from muster_protocol.worker.messages import (
     Cursor,
@@ -91,6 +93,12 @@ def find_requests(log: AccessLog, wanted: LogsWanted) -> Generator[LogLines]:
     yield finder.reply(Progress.DONE, cursor)
 
 
+def _backend_of(via: str) -> str:
+    """The address in the name of one of HAProxy's servers; "" for any other name."""
+    host, _, port = via.partition("/")[2].rpartition("-")
+    return str(Address(host, int(port))) if host and port.isdecimal() else ""
+
+
 class _Finder:
     """Collects the wanted requests, and notes on missing ones. Its times are in microseconds."""
 
@@ -102,8 +110,10 @@ class _Finder:
         self._since = since
         self._until = until
         self._requests: list[Request] = []
+        self._backend = functools.cache(_backend_of)
         statuses = "|".join(each.replace("x", r"\d") for each in selection.statuses)
-        self._status = re.compile(f'"status":(?:{statuses}),'.encode()) if statuses else None
+        is_literal = statuses and "0" not in selection.statuses  # see `status_sent`
+        self._status = re.compile(f'"status":(?:{statuses}),'.encode()) if is_literal else None
 
     def reply(self, progress: Progress, cursor: Cursor) -> LogLines:
         """All that was collected since the last reply."""
@@ -157,6 +167,8 @@ class _Finder:
             if self._since <= line.at <= self._until
             if has_site(line.host, line.program, line.path)
         ]
+        if self._selection.statuses:
+            found = [each for each in found if self._selection.has_status(each.status)]
         self._requests += found
         self.found_bytes += len(block) if found else 0
 
@@ -172,7 +184,6 @@ class _Finder:
         return lines
 
     def _request(self, line: _Line) -> Request:
-        host, _, port = line.via.partition("/")[2].rpartition("-")
         return Request(
             wall=line.at / 1e6,
             node=self._node,
@@ -180,11 +191,11 @@ class _Finder:
             host=line.host,
             method=line.method,
             path=line.path,
-            status=max(line.status, 0),
+            status=status_sent(line.status, line.end),
             size_bytes=line.size,
             duration_s=max(line.ms, 0) / 1e3,
             program="" if line.program == "-" else line.program,
-            backend=host and (f"[{host}]:{port}" if ":" in host else f"{host}:{port}"),
+            backend=self._backend(line.via),
             termination=line.end,
         )
 

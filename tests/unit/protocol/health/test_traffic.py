@@ -16,14 +16,14 @@ ROUTES = [("shop.test", "shop")]
 
 def test_each_request_is_reported_once_although_batches_repeat_and_reports_are_bounded():
     own, cluster = OwnTraffic(), ClusterTraffic()
-    routes = {f"{number}.{'x' * 200}": Traffic("shop", (0, 3, 0, 0, 1)) for number in range(300)}
+    routes = {f"{number}.{'x' * 200}": Traffic("shop", (0, 3, 0, 0, 1, 0)) for number in range(300)}
     for batch in "aabcc":
         own.add(batch, routes)
     now = 1_000.0
     while report := own.take_report():
         assert len(msgspec.msgpack.encode(report)) < SIGNAL_BYTES_MAX / 4
         cluster.add(report, now=(now := now + 10))
-    assert {each.statuses for each in own.routes.values()} == {(0, 9, 0, 0, 3)}
+    assert {each.statuses for each in own.routes.values()} == {(0, 9, 0, 0, 3, 0)}
     for last_s in (600, 86_400):
         found = {cluster.history(name, last_s, 1, now=now)[0].values[:2] for name in routes}
         assert found == {(12, 3)}
