@@ -26,7 +26,6 @@ from muster_protocol.errors import MusterError
 from muster_protocol.units import short_duration
 
 if TYPE_CHECKING:
-    from muster.control.cli.spool import Spool
     from muster_protocol.control.methods import DoneResult
 
 
@@ -97,7 +96,7 @@ class Terminal:
     def __init__(self, *, stdout: TextIO, stderr: TextIO, environ: Mapping[str, str]) -> None:
         self._stdout = stdout
         self._stderr = stderr
-        self._spool: Spool | None = None
+        self._notes = stderr
         self.is_terminal = stdout.isatty()
         self.width_fixed = environ.get("COLUMNS", "")
         dumb = environ.get("NO_COLOR", "") != "" or environ.get("TERM") == "dumb"
@@ -128,20 +127,23 @@ class Terminal:
 
     @contextlib.contextmanager
     def spooling(self) -> Iterator[None]:
-        """In this block, output does not wait for the reader of a pipe. Its end does."""
+        """In this block, output does not wait for its reader. Its end does."""
         stdout = self._stdout
         try:
-            is_pipe = stat.S_ISFIFO(os.fstat(stdout.fileno()).st_mode)
+            mode = os.fstat(stdout.fileno()).st_mode
         except OSError:  # it is no file
-            is_pipe = False
-        if not is_pipe:
+            mode = 0
+        if not (mode and (stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode) or self.is_terminal)):
             yield
             return
         from muster.control.cli.spool import Spool
 
         stdout.flush()
-        self._spool = spool = Spool(stdout.fileno())
+        spool = Spool(stdout.fileno())
         self._stdout = io.TextIOWrapper(io.BufferedWriter(spool), stdout.encoding, stdout.errors)
+        with contextlib.suppress(OSError):  # it is no file
+            if os.path.sameopenfile(stdout.fileno(), self._stderr.fileno()):
+                self._notes = self._stdout  # or a note would cut a line
         try:
             yield
             spool.drain()
@@ -151,12 +153,7 @@ class Terminal:
         finally:
             spool.close()
             self._stdout = stdout
-            self._spool = None
-
-    def _drain(self) -> None:
-        """Standard error may lead to the same pipe, where a note must not cut a line."""
-        if self._spool is not None:
-            self._spool.drain()
+            self._notes = self._stderr
 
     def write_json_lines(self, items: Sequence[msgspec.Struct]) -> None:
         """Write many plain results at once, one in each line."""
@@ -187,9 +184,8 @@ class Terminal:
 
     def note(self, text: str) -> None:
         """Write a note for the user to standard error."""
-        self._drain()
-        self._stderr.write(f"muster: {clean(text)}\n")
-        self._stderr.flush()
+        self._notes.write(f"muster: {clean(text)}\n")
+        self._notes.flush()
 
     def progress(self, text: str) -> None:
         """Show a line that the next call replaces; "" removes it. Only on a terminal."""

@@ -26,10 +26,12 @@ SPOOL_BYTES_MAX: Final = 2**30
 
 
 class Spool(io.RawIOBase):
-    """A file whose writes do not wait for this pipe, and raise its errors."""
+    """A file whose writes do not wait for this pipe, socket or terminal, and raise its errors."""
 
     def __init__(self, pipe: int) -> None:
         self._pipe = pipe
+        self._is_terminal = os.isatty(pipe)
+        """A writable terminal may still take less than `PIPE_BUF`."""
         self._file = tempfile.SpooledTemporaryFile(MEMORY_BYTES_MAX)  # noqa: SIM115 (see `close`)
         self._written = 0
         self._passed = 0
@@ -45,7 +47,10 @@ class Spool(io.RawIOBase):
             self._changed.wait_for(lambda: self._error or self._written < SPOOL_BYTES_MAX)
             if self._error is not None:
                 raise self._error
-            if not self._written and select.select([], [self._pipe], [], 0)[1]:
+            if (
+                not (self._written or self._is_terminal)
+                and select.select([], [self._pipe], [], 0)[1]
+            ):
                 return os.write(self._pipe, memoryview(data)[: select.PIPE_BUF])  # it never waits
             try:
                 self._file.seek(self._written)
