@@ -15,7 +15,6 @@ from muster_protocol.errors import UsageError
 AGE_MAX_S: Final = 1e12
 """The largest age. Users write `--since 9999w` to see everything."""
 
-DAY_S: Final = 86_400.0
 PRESENT_S: Final = 10.0
 
 FUTURE: Final = "--since is in the future: give a date, or 'yesterday 16:13'"
@@ -37,8 +36,8 @@ def moment(text: str) -> float:
     return _moment(text.strip(), today=time.time())
 
 
-def _moment(text: str, *, today: float) -> float:
-    """`today`: a moment of the day to which a time without a date belongs."""
+def _moment(text: str, *, today: float, days: int = 0) -> float:
+    """A time without a date is so many `days` after the day of the moment `today`."""
     import datetime
 
     with contextlib.suppress(argparse.ArgumentTypeError, ValueError, OverflowError, OSError):
@@ -48,7 +47,7 @@ def _moment(text: str, *, today: float) -> float:
         if found := re.fullmatch(rf"(today |yesterday |)({TIME_OF_DAY})", full):
             zone = datetime.UTC if full.endswith("Z") else None
             date = datetime.datetime.fromtimestamp(today, zone).date()
-            full = f"{date - datetime.timedelta(found[1] == 'yesterday ')} {found[2]}"
+            full = f"{date + datetime.timedelta(days - (found[1] == 'yesterday '))} {found[2]}"
         if re.fullmatch(DATE_AND_TIME, full):
             return datetime.datetime.fromisoformat(full).timestamp()
     examples = "30s, 10m, 2h, 3d, 16:13, 'yesterday 16:13', 2026-11-29, '2026-11-29 03:00'"
@@ -63,14 +62,15 @@ def search_time(text: str) -> str:
     text = text.strip()
     if re.fullmatch(r"\d{10}(\.\d+)?", text):
         return datetime.datetime.fromtimestamp(float(text), datetime.UTC).isoformat()
-    words = {"now": "0.001s", "today": "today 00:00", "yesterday": "yesterday 00:00"}
+    words = {"now": "0.001s", "today": "today 00:00:00", "yesterday": "yesterday 00:00:00"}
     moment(text := words.get(text, text))
     return text
 
 
 def period(since: str | None, until: str | None, *, follows: bool) -> tuple[float, float]:
     """The wall times of `--since` and `--until`; 0 for a missing one. An end without a date is on
-    the day of the beginning, or after its midnight. Errors: UsageError if nothing lies between."""
+    the day of the beginning, or after its midnight, and in UTC if that is. Errors: UsageError if
+    nothing lies between."""
     start = 0.0 if since is None else max(moment(since), 1.0)
     if until is None:
         return start, 0.0
@@ -78,14 +78,22 @@ def period(since: str | None, until: str | None, *, follows: bool) -> tuple[floa
         raise UsageError("--follow has no end: leave out --until")
     end = moment(until)
     if since and re.fullmatch(TIME_OF_DAY, until) and not re.fullmatch(AGE, since):
+        if since.endswith("UTC") and until[-1].isdecimal():
+            until += " UTC"
         end = _moment(until, today=start)
         if end < start and not re.fullmatch(TIME_OF_DAY, since):
-            end = _moment(until, today=start + DAY_S)
+            end = _moment(until, today=start, days=1)
     if end == start and re.search(r"(^|[ T])\d?\d:\d\d(?!:)", until):
         end += 60.0  # "at 16:13"
     if end <= start:
         raise UsageError(f"--until {until} is not later than --since {since or 1970}")
     return start, end
+
+
+def typed_time(wall: float) -> str:
+    """A text for `moment`. In the hour that repeats after summer time, it has an offset."""
+    text = local_time(wall)
+    return text if moment(text) > wall - 1 else text + time.strftime(" %z", time.localtime(wall))
 
 
 def gap_text(node: str, wall: float, text: str) -> str:

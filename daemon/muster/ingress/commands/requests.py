@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 from muster.control.cli.context import Command, Context, Exit
 from muster.control.cli.parser import Parser
 from muster.control.cli.render import Styled, local_time
-from muster.health.commands.moments import FUTURE, gap_text, period, search_time
+from muster.health.commands.moments import FUTURE, gap_text, period, search_time, typed_time
 
 if TYPE_CHECKING:
     from collections.abc import Generator
@@ -151,8 +151,8 @@ def _check_site(context: Context, site: str, *, is_fatal: bool = True) -> None:
 
 
 def _logs_command(failure: Request) -> str:
-    since = local_time(failure.wall - failure.duration_s - LOG_MARGIN_S)
-    until = local_time(math.ceil(failure.wall + LOG_MARGIN_S))
+    since = typed_time(failure.wall - failure.duration_s - LOG_MARGIN_S)
+    until = typed_time(math.ceil(failure.wall + LOG_MARGIN_S))
     return shlex.join(["muster", "logs", failure.program, "--since", since, "--until", until])
 
 
