@@ -186,7 +186,10 @@ class _RouteDay:
         def share(ages: Sequence[int]) -> float:
             return sum(errors[age] for age in ages) / sum(requests[age] for age in ages)
 
-        newest, oldest = failing[0], failing[-1]
+        newest = failing[0]
+        while len(failing) > 1 and share(range(newest, failing[-1] + 1)) < ERROR_SHARE:
+            failing.pop()  # a burst of successes also separates incidents
+        oldest = failing[-1]
         overall = share(range(newest, oldest + 1))
         quiet_s = newest * FINE_STEP_S
         if is_known:
@@ -195,7 +198,7 @@ class _RouteDay:
             is_long = (
                 len(failing) >= FAILING_STEPS_MIN and oldest - newest >= RECENT_S / FINE_STEP_S
             )
-            is_failing = is_long and overall >= ERROR_SHARE and quiet_s < RECENT_S
+            is_failing = is_long and quiet_s < RECENT_S
         is_down = min(overall, share(used[:2])) > OUTAGE_SHARE
         span_s = (oldest - newest + 1) * FINE_STEP_S
         return _Failure(is_down, overall, span_s, quiet_s) if is_failing else None

@@ -76,6 +76,14 @@ def test_a_stray_error_neither_dilutes_an_outage_nor_prolongs_a_failover():
     assert not any(severities(before + [(10, 9)] * 3 + [(10, 0)] * 10))
 
 
+def test_a_burst_of_successes_does_not_dilute_the_errors_around_it():
+    cluster = ClusterTraffic()
+    for number, step in enumerate([(20, 2)] * 7 + [(6_000, 2)] + [(20, 2)] * 7):
+        cluster.add({"shop.test": Totals("shop", *step)}, now=(now := 5_000.0 + 10 * number))
+    (problem,) = cluster.problems(ROUTES, {}, now=now, wall=now)
+    assert "has answered 10 % of its requests" in problem.text
+
+
 def test_a_broken_page_of_a_site_that_works_otherwise_is_a_warning():
     assert severities([(100, 10)] * 30)[-1] is Severity.WARNING
 
