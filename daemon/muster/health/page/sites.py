@@ -91,8 +91,13 @@ def _card(view: PageView, route: RouteTraffic, result: SitesResult) -> Html:
         "div",
         tag("h3", route.route, " ", tag("small", program_link(route.program))),
         tag("p", _last_minute(route.last_minute)) if route.last_minute else "",
-        chart("Requests", f"{route.requests:,}", requests, _peak(requests)),
-        chart("Errors", errors, failed, _peak(failed)),
+        chart(
+            "Requests",
+            f"{route.requests:,}",
+            requests,
+            _peak([x.requests for x in route.history], minutes[0]),
+        ),
+        chart("Errors", errors, failed, _peak([x.errors for x in route.history], minutes[0])),
         chart("Response time", mean, times, f"up to {format_duration(max(times))}"),
         tag("p", tag("small", f"{clock(since, view.wall)} UTC"), tag("small", "now")),
         tag("ul", *listed) if listed else "",
@@ -110,8 +115,9 @@ def _last_minute(row: TrafficRow) -> str:
     return marked("bad" if 2 * (row.errors + row.abandoned) > row.requests else tone, f"{text}.")
 
 
-def _peak(per_minute: Sequence[float]) -> str:
-    return f"up to {format_number(max(per_minute))} a minute"
+def _peak(counts: Sequence[int], minutes: float) -> str:
+    """Unlike its column, this does not extrapolate the unfinished last period."""
+    return f"up to {format_number(max(counts) / minutes)} a minute"
 
 
 def _marks(view: PageView, program: str) -> Iterator[Mark]:
