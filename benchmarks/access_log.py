@@ -1,4 +1,4 @@
-"""What the access log costs, and how fast a search in it is, beside grep.
+"""The cost of the access log, and a search in it beside grep.
 
 Two clusters on loopback serve one nginx, one of them with `--access-log`. wrk loads them in turns,
 by HTTPS. Then the three hosts of that cluster get the files of a day with a million requests, of

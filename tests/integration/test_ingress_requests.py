@@ -238,10 +238,12 @@ def test_a_reader_gets_only_the_requests_of_its_programs_and_a_visitors_text_sta
     (slow,) = logged(node, "shop.test/slow")
     assert slow["duration_s"] >= 0.29
 
-    wait_for(lambda: "Response time" in fetched(node, "/"), TIMEOUT_S, "there is no chart")
-    buckets = samples(node, "muster_route_response_seconds_bucket")
-    counts = {x.labels["le"]: x.value for x in buckets if x.labels["route"] == "shop.test"}
-    assert counts["0.25"] < counts["+Inf"]
+    def slow_responses():
+        buckets = samples(node, "muster_route_response_seconds_bucket")
+        counts = {x.labels["le"]: x.value for x in buckets if x.labels["route"] == "shop.test"}
+        return counts and counts["+Inf"] - counts["0.25"]
+
+    wait_for(slow_responses, TIMEOUT_S, "the metrics lack the slow response")
     with chromium(tmp_path) as browser:
         for width, query in itertools.product((1200, 360), ("", "?program=shop")):
             browser.open(f"http://{node.host}:{HTTP_PORT}/{query}", width=width)
