@@ -1,6 +1,6 @@
 """The access log, the metrics and the charts of routes, judged by a visitor's own ledger.
 
-MUSTER_TEST_REQUESTS=100000 makes the ledger as long as the manual's figures have it.
+LEDGER_REQUESTS=100000 makes the ledger as long as the manual's figures have it.
 """
 
 import collections
@@ -29,7 +29,7 @@ from testkit.api_shop import new_token
 from testkit.browser import chromium
 from testkit.routed_sites import HTTPS_PORT, TIMEOUT_S, Sites
 
-REQUESTS = int(os.environ.get("MUSTER_TEST_REQUESTS", "4000"))
+REQUESTS = int(os.environ.get("LEDGER_REQUESTS", "4000"))
 
 pytestmark = [
     pytest.mark.integration,

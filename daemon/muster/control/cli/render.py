@@ -114,6 +114,11 @@ class Terminal:
                 self._draw_plain(block)
         self._stdout.flush()
 
+    def draw_lines(self, lines: Sequence[str]) -> None:
+        """The same for many lines, in one write."""
+        shown = map(self._painted if self._colour else clean, lines)
+        self.write_data("\n".join([*shown, ""]))
+
     def redraw(self, blocks: Sequence[Block]) -> None:
         """Clear the terminal, and show lines and tables."""
         if self.is_terminal:

@@ -183,7 +183,7 @@ class _Printer:
             if self._context.as_json:
                 terminal.write_json_lines(item.requests)
             else:
-                terminal.draw([self._line(each) for each in item.requests])
+                terminal.draw_lines(list(map(self._line, item.requests)))
         for gap in item.gaps:
             terminal.note(gap_text(gap.node, gap.wall, gap.text))
 
@@ -192,7 +192,7 @@ class _Printer:
         source = _source(request.program, request.backend, request.termination, request.status)
         line = (
             f"{self._time(int(request.wall))} {request.node} {request.client} "
-            f"{request.status} {request.duration_s * 1e3:.0f}ms {request.size_bytes}B "
+            f"{request.status} {round(request.duration_s * 1e3)}ms {request.size_bytes}B "
             f"{source} {request.method} {request.host}{request.path}"
         )
         return Styled(line, "bad") if request.status >= 500 else line
