@@ -33,7 +33,7 @@ def laptop(shared_lab):
     )
     for command in (
         f"hosts setup root@a root@b ops@c {ALLOWED} {laptop.package(packages.current())} --yes",
-        f"ingress enable --everywhere --address {ADDRESS}/24",
+        f"ingress enable --everywhere --address {ADDRESS}/24 --access-log",
         "postgres create db --proxy",
         "postgres add db shop --for shop",
         "postgres psql db -- shop -c 'SET ROLE shop; CREATE TABLE tokens (token text)'",
@@ -88,6 +88,8 @@ def visited(lab, laptop):
     rows = laptop.run("muster postgres psql db -- shop -Atc 'TABLE tokens'")
     for kept_tokens in (shop.get("/tokens").text, rows):
         assert not ledger.of("write").lost(kept_tokens.split())
+    logged = laptop.run("muster requests shop --since 1h 2>/dev/null").splitlines()
+    assert not ledger.of("write").lost([line.rpartition("/")[2] for line in logged])
     assert protection(laptop) == before
 
 
