@@ -7,6 +7,8 @@ But a client repeats a SYN that gets no reply. So:
    goes on accepting new ones, so slow requests cost nobody else any time.
 2. Once the open connections end quickly, the firewall drops each SYN.
 3. The address goes when the last connection has ended. The repeated SYNs reach the next host.
+4. If a last request turns out to be slow, the firewall opens again, and step 2 is repeated. That is
+   usual in a drain, which also moves the programs and databases that requests need.
 """
 
 from __future__ import annotations
@@ -29,6 +31,9 @@ POLL_INTERVAL_S: Final = 0.05
 
 QUICK_S: Final = 0.5
 """New connections wait about this long, which is less than a client's first retransmission."""
+
+ATTEMPT_S: Final = 0.9
+"""After this time, the firewall opens again, just before clients repeat their SYNs."""
 
 REPLY_TIMEOUT_S: Final = 2.0
 """A front that takes longer hangs, and would finish no request."""
@@ -57,12 +62,8 @@ class Handover(msgspec.Struct, eq=False):
             return
         try:
             with self._flagged():
-                streams = await self._until_quick()
-                async with self.addresses.leaving(self.instance):
-                    with self.clock.move_on_after(LAST_REQUESTS_TIMEOUT_S):
-                        await self._until(lambda now: now <= streams)
-                    if broken := len(self._connections()):
-                        note(f"its move breaks {broken} of the front's connections")
+                if broken := await self._leave():
+                    note(f"its move breaks {broken} of the front's connections")
         except (CannotStart, OSError) as error:
             note(f"its move may break requests: {error}")
 
@@ -79,16 +80,29 @@ class Handover(msgspec.Struct, eq=False):
         finally:
             self.flag.unlink()
 
-    async def _until_quick(self) -> set[Connection]:
-        """Returns the connections that have outlasted the whole wait."""
+    async def _leave(self) -> int:
+        """Give the address up. Returns the number of connections that this breaks."""
         first = self._connections()
-        with self.clock.move_on_after(REQUESTS_TIMEOUT_S):
-            while True:
-                began = self.clock.now()
-                await self._until(self._connections().isdisjoint)
-                if self.clock.now() - began <= QUICK_S:
-                    break
-        return first & self._connections()
+        deadline = self.clock.now() + REQUESTS_TIMEOUT_S - ATTEMPT_S
+        while True:
+            with self.clock.move_on_at(deadline):
+                await self._until_quick()
+            is_last = self.clock.now() >= deadline
+            streams = first & self._connections()  # they have outlasted the whole wait
+            async with self.addresses.deferring(self.instance):
+                with self.clock.move_on_after(LAST_REQUESTS_TIMEOUT_S if is_last else ATTEMPT_S):
+                    await self._until(streams.issuperset)
+                broken = len(self._connections())
+                if is_last or not broken:
+                    self.addresses.release(self.instance)
+                    return broken
+
+    async def _until_quick(self) -> None:
+        while True:
+            began = self.clock.now()
+            await self._until(self._connections().isdisjoint)
+            if self.clock.now() - began <= QUICK_S:
+                return
 
     async def _until(self, is_done: Callable[[set[Connection]], bool]) -> None:
         while not is_done(self._connections()):

@@ -82,17 +82,15 @@ class HeldAddresses:
                         await self._clock.sleep(POLL_INTERVAL_S)
                 yield
             finally:
-                self._release(instance)
+                self.release(instance)
 
     @contextlib.asynccontextmanager
-    async def leaving(self, instance: OrderedInstance) -> AsyncIterator[None]:
-        """Take no new connections at the address of an instance, and give that up at the end.
-        Errors: CannotStart."""
+    async def deferring(self, instance: OrderedInstance) -> AsyncIterator[None]:
+        """Take no new connections at the address of an instance. Errors: CannotStart."""
         async with self._firewall.deferring(instance.run.task.addresses):
             yield
-            self._release(instance)
 
-    def _release(self, instance: OrderedInstance) -> None:
+    def release(self, instance: OrderedInstance) -> None:
         if instance in self._holders:
             self._holders.remove(instance)
             for address in instance.run.task.addresses:
