@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import json
+import signal
 import subprocess
 import sys
 import threading
@@ -36,6 +37,16 @@ for _ in sys.stdin:
     print(json.dumps([time.time(), time.monotonic()]), flush=True)
 """
 
+OUTLIVE_A_LEASE = f"""
+import select, time
+from muster.base.lease_timer import LeaseTimer
+timer = LeaseTimer()
+timer.set(time.clock_gettime(time.CLOCK_BOOTTIME) + 1000)
+print("within the lease", flush=True)
+timer.set(time.clock_gettime(time.CLOCK_BOOTTIME) + 0.1)
+select.select([], [], [], {WAIT_TIMEOUT_S})
+"""
+
 
 def test_the_wall_clock_of_a_process_jumps_and_its_monotonic_clock_does_not(tmp_path: Path) -> None:
     """The control of all that is tested with such a clock."""
@@ -57,6 +68,18 @@ def test_the_wall_clock_of_a_process_jumps_and_its_monotonic_clock_does_not(tmp_
             assert before[1] <= monotonic <= after[1]
         process.stdin.close()
     clean_up(process.pid)
+
+
+@pytest.mark.parametrize("ahead_s", [400 * DAY, -400 * DAY])
+def test_the_timer_of_a_lease_ignores_the_wall_clock(tmp_path: Path, ahead_s: int) -> None:
+    """libfaketime shifts the absolute times of all timers, whatever their clock."""
+    clock = WallClock(tmp_path / "clock")
+    clock.set(ahead_s)
+    command = [*clock.prefix(), sys.executable, "-c", OUTLIVE_A_LEASE]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+        output, _ = process.communicate()
+    clean_up(process.pid)
+    assert (output, process.returncode) == ("within the lease\n", -signal.SIGKILL)
 
 
 class Writer:

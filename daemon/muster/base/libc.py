@@ -23,8 +23,20 @@ CAPABILITY_VERSION_3: Final = 0x20080522
 _LIBC: Final = ctypes.CDLL(None, use_errno=True)
 
 
-def _bind(name: str) -> Callable[..., int]:
-    function = getattr(_LIBC, name, None)
+def _timers() -> ctypes.CDLL:
+    """The library with the real timers. A preloaded one must not replace them: libfaketime shifts
+    a deadline by its step of the wall clock, so a lease would end at another time, or never."""
+    try:
+        return ctypes.CDLL("librt.so.1", use_errno=True)
+    except OSError:  # the client also runs on systems other than Linux
+        return _LIBC
+
+
+_TIMERS: Final = _timers()
+
+
+def _bind(name: str, library: ctypes.CDLL = _LIBC) -> Callable[..., int]:
+    function = getattr(library, name, None)
 
     def call(*arguments: object) -> int:
         if function is None:
@@ -47,8 +59,8 @@ prctl: Final = _bind("prctl")
 renameat2: Final = _bind("renameat2")
 syncfs: Final = _bind("syncfs")
 syscall: Final = _bind("syscall")
-timer_create: Final = _bind("timer_create")
-timer_settime: Final = _bind("timer_settime")
+timer_create: Final = _bind("timer_create", _TIMERS)
+timer_settime: Final = _bind("timer_settime", _TIMERS)
 umount2: Final = _bind("umount2")
 unshare: Final = _bind("unshare")
 
