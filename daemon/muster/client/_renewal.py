@@ -74,15 +74,23 @@ class Renewal:
         self._has_ended.set()
 
     def _run(self) -> None:
+        try:
+            self._renew_while_held()
+        except Exception:  # nobody renews the lease now, so its holder must stop
+            self.holding.ended()
+            raise
+        finally:
+            if not self._has_ended.is_set():
+                self.is_lost = True
+                self._on_lost()
+
+    def _renew_while_held(self) -> None:
         with self._client, contextlib.closing(self.extension):
             while self.is_held and not self._has_ended.wait(self._delay_s()):
                 halt_if_forked(self._pid)
                 self._renew()
                 if self.is_held:
                     self.extension.prolong(self.holding)
-        if not self._has_ended.is_set():
-            self.is_lost = True
-            self._on_lost()
 
     def _delay_s(self) -> float:
         if self.extension.unused:

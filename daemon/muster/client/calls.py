@@ -512,7 +512,10 @@ def dial(path: str) -> socket.socket | None:
     event loop would take that for success. Errors: Unreachable."""
     if not hasattr(socket, "AF_UNIX"):
         raise Unreachable("no daemon runs on this system", "name a cluster with muster login")
-    sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    try:
+        sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    except OSError as error:
+        raise no_socket(path, error) from error
     sock.setblocking(False)
     try:
         sock.connect(path)
@@ -523,6 +526,11 @@ def dial(path: str) -> socket.socket | None:
         sock.close()
         raise unreachable(path, error) from error
     return sock
+
+
+def no_socket(path: str, error: OSError) -> Unreachable:
+    """The error if this process cannot make a socket, as with too many open files."""
+    return Unreachable(f"this process cannot connect to {path}: {error.strerror}")
 
 
 def unreachable(path: str, error: OSError) -> Unreachable:

@@ -31,6 +31,7 @@ from muster.client._remote.addresses import CONNECT_TIMEOUT_S, Address, parse_ad
 from muster.client._remote.links import Link, Transport
 from muster.client._remote.tunnel import relay
 from muster.client._threads import start_thread
+from muster.client.calls import no_socket
 from muster.client.errors import TurnedAway, Unreachable
 from muster.client.target import Target
 from muster_protocol.control.connection import Code, Failure, to_bytes
@@ -139,7 +140,10 @@ class Remote(Target):
         """A socket on which a daemon's hello will come. If no host answers, it ends instead."""
         if self._pid != os.getpid():
             self._begin()  # a forked child has none of the threads
-        theirs, ours = map(not_inherited, socket.socketpair())
+        try:
+            theirs, ours = map(not_inherited, socket.socketpair())
+        except OSError as error:
+            raise no_socket(self.path, error) from error
         theirs.setblocking(False)
         try:
             start_thread(self._serve, ours, super().hello(name))
