@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping
-from contextlib import AbstractContextManager, asynccontextmanager
+from contextlib import AbstractContextManager
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
+from muster.client._blocks import asynccontextmanager
 from muster.client._lease_clock import now, who
 from muster.client.errors import LeaseLost, NotFound
 from muster.client.typed.leases import AsyncLease, Lock, deadline

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Protocol
 
 import msgspec
 
+from muster.client._blocks import asynccontextmanager
 from muster.client._lease_clock import Holding, now, who
 from muster.client.errors import LeaseLost, NotFound, TimedOut
 from muster.client.typed.store import RETRY_INTERVAL_S, TRANSIENT

@@ -4,10 +4,11 @@
 from __future__ import annotations
 
 from collections.abc import Generator, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
+from muster.client._blocks import contextmanager
 from muster.client._lease_clock import now, who
 from muster.client.errors import LeaseLost, NotFound
 from muster.client.typed.blocking.leases import Lease, Lock, deadline

@@ -4,11 +4,12 @@
 from __future__ import annotations
 
 from collections.abc import Generator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Protocol
 
 import msgspec
 
+from muster.client._blocks import contextmanager
 from muster.client._lease_clock import Holding, now, who
 from muster.client.errors import LeaseLost, NotFound, TimedOut
 from muster.client.typed.blocking.store import RETRY_INTERVAL_S, TRANSIENT
