@@ -306,6 +306,10 @@ class _Channel:
         self._target = target
         self._name = name
 
+    def __reduce__(self) -> tuple[type[_Channel], tuple[Target, str]]:
+        """A copy of a client opens its own connection."""
+        return _Channel, (self._target, self._name)
+
     def close(self) -> None:
         if self.connection is not None:
             self.connection.close()

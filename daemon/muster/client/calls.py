@@ -151,6 +151,10 @@ class Identity:
     def __init__(self) -> None:
         self._begin()
 
+    def __reduce__(self) -> tuple[type[Identity], tuple[()]]:
+        """A copy of a client gets a session of its own, too."""
+        return Identity, ()
+
     def _begin(self) -> None:
         self._pid = os.getpid()
         self.session = os.urandom(16).hex()
@@ -180,6 +184,10 @@ class Lanes:
 
     def __init__(self) -> None:
         self._begin()
+
+    def __reduce__(self) -> tuple[type[Lanes], tuple[()]]:
+        """A copy has other sessions, or agents would take its calls for retries."""
+        return Lanes, ()
 
     def _begin(self) -> None:
         self._secret = os.urandom(16)
