@@ -38,10 +38,11 @@ def run(command: Sequence[str], variables: Mapping[str, str], holding: Holding) 
     Errors: LeaseLost if it was ended."""
     signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)  # the subreaper inherits this
     report, writing = os.pipe2(os.O_CLOEXEC)
+    os.set_inheritable(writing, True)
     subreaper = subprocess.Popen(  # noqa: S603 (the user's command)
         under_subreaper((ENV, "--", *command), report=writing, lock=writing),
         env={**os.environ, **variables},
-        pass_fds=(writing,),
+        close_fds=False,  # the command gets the shell's descriptors, as in `<(...)` or `3>file`
         preexec_fn=functools.partial(become_subreaper, os.getpid()),
     )
     os.close(writing)

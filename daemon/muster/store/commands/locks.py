@@ -83,7 +83,8 @@ def _hold(args: argparse.Namespace, context: Context, *, places: int, value: str
         raise UsageError("the name of the lock is empty")
     if not places:
         raise UsageError("--places 0: at least one client must be able to have the lock")
-    if places == 1 and args.name == context.environ.get("MUSTER_LOCK"):
+    outer = context.environ.get("MUSTER_LOCKS", "").splitlines()
+    if places == 1 and args.name in (*outer, context.environ.get("MUSTER_LOCK")):
         raise UsageError(f"this runs under the lock {args.name} already, and would wait for itself")
     fork_if_pid_1()
     request = context.client.lock(args.name, places=places, value=value, timeout_s=args.wait)
@@ -95,6 +96,7 @@ def _hold(args: argparse.Namespace, context: Context, *, places: int, value: str
             context.terminal.progress("")
         environment = {
             "MUSTER_LOCK": lock.name,
+            "MUSTER_LOCKS": "\n".join([*outer, lock.name]),
             "MUSTER_LEASE": lock.holding.lease,
             "MUSTER_FENCING_TOKEN": str(lock.token),
             "MUSTER_TOKEN": str(lock.token),  # its name in earlier releases

@@ -72,6 +72,20 @@ def test_a_lock_below_itself_is_refused(locks: FakeDaemon) -> None:
     assert (ended.returncode, "would wait for itself" in ended.stderr) == (Exit.USAGE, True)
 
 
+@pytest.mark.slow
+def test_a_lock_below_itself_is_refused_with_another_lock_between(locks: FakeDaemon) -> None:
+    lock = f'"{sys.executable}" -m muster.control.cli.main lock --socket "{locks.path}"'
+    ended = run(locks, "lock", "a", "--", "sh", "-c", f"{lock} b -- {lock} a -- true")
+    assert (ended.returncode, "would wait for itself" in ended.stderr) == (Exit.USAGE, True)
+
+
+def test_a_command_inherits_the_descriptors_of_its_shell(locks: FakeDaemon) -> None:
+    lock = f'"{sys.executable}" -m muster.control.cli.main lock --socket "{locks.path}" it'
+    script = f"{lock} -- sh -c 'echo third >&3' 3>&1"
+    ended = subprocess.run(["sh", "-c", script], capture_output=True, timeout=30, check=False)
+    assert (ended.stdout, ended.returncode) == (b"third\n", 0)
+
+
 def test_a_candidate_that_loses_its_place_or_its_daemon_waits_on(locks: FakeDaemon) -> None:
     lost = refusal(Code.NOT_FOUND, "this lease has ended")
     locks.answers("locks.take", HANG_UP, lost, LockResult(name="it", token=18))
