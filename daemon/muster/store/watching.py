@@ -17,7 +17,15 @@ from muster.base.net.peers import CONNECTION_ERRORS, end_with
 from muster_protocol.base.wire.framing import encode
 from muster_protocol.base.wire.hello import Purpose
 from muster_protocol.errors import Refused
-from muster_protocol.store.history import PAGES, WATCHES, Compacted, Forgotten, Page, WatchKeys
+from muster_protocol.store.history import (
+    PAGES,
+    WATCHES,
+    Compacted,
+    Forgotten,
+    Page,
+    WatchKeys,
+    is_too_large,
+)
 
 if TYPE_CHECKING:
     from muster.base.net.peers import PeerConnection
@@ -49,6 +57,8 @@ class Watching:
             page = await voter.feed.next_page(after, watch.prefix)
             if not page.changes and not self._ports.verdict().may_act:
                 raise Refused("not-quorate", f"not quorate: {self._ports.verdict().reason}")
+            if is_too_large(page):
+                raise Compacted(page.revision)
             if page.revision > after:
                 yield page
                 after = page.revision

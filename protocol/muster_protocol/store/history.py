@@ -23,8 +23,8 @@ from typing import Annotated, Final
 
 import msgspec
 
-from muster_protocol.base.wire.framing import Decoder
-from muster_protocol.limits import KEY_BYTES_MAX
+from muster_protocol.base.wire.framing import Decoder, encode
+from muster_protocol.limits import CONTROL_FRAME_BYTES_MAX, KEY_BYTES_MAX, TRANSACTION_MAX
 from muster_protocol.store.commands import KeyValue, StoreChange
 from muster_protocol.store.leases import LOCKS
 from muster_protocol.types import UInt
@@ -38,12 +38,24 @@ CHANGE_BYTES: Final = 256
 PAGE_BYTES: Final = 128 * 1024
 """A page with so much ends with this revision. A transaction never shares its page."""
 
+FIELD_NAMES_BYTES: Final = 20
+"""By so much a change is larger in a client's message than in a `Page`."""
+
 
 class Page(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """The next changes for a watcher, which has then seen all changes up to `revision`."""
 
     revision: int
     changes: tuple[StoreChange, ...] = ()
+
+
+def is_too_large(page: Page) -> bool:
+    """Whether no message can carry this page, because one revision deletes thousands of keys. Its
+    changes must come together, so the watcher gets `Compacted`, and reads the keys again."""
+    count = len(page.changes)
+    if count <= TRANSACTION_MAX:
+        return False
+    return len(encode(page)) + count * FIELD_NAMES_BYTES > CONTROL_FRAME_BYTES_MAX
 
 
 class Compacted(Exception):

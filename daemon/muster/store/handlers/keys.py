@@ -268,6 +268,7 @@ class WatchHandlers:
         )
         yield p.KvWatchItem(revision=after)
         try:
+            await self._check_reached(after)
             while True:
                 with self._sharing(params.prefix, after) as shared:
                     while shared.error is None:
@@ -286,6 +287,14 @@ class WatchHandlers:
                     raise shared.error  # otherwise, the history has all that this client lacks
         except Compacted as compacted:
             yield p.KvWatchItem(revision=compacted.revision, forgotten=True)
+
+    async def _check_reached(self, after: int) -> None:
+        """Errors: Compacted if the store has never had this revision. The client knows it from a
+        cluster that was replaced since, and would miss all changes up to that number."""
+        if after > consistency_of(self._node).revision():
+            revision = await StoredRecords(self._node).revision_of_quorum()
+            if after > revision:
+                raise Compacted(revision)
 
     def _pages(self, prefix: str, after: int) -> AsyncGenerator[Page]:
         return consistency_of(self._node).watch(WatchKeys(prefix, after))

@@ -6,6 +6,7 @@ import random
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from types import SimpleNamespace
+from typing import Any
 
 import msgspec
 import pytest
@@ -16,6 +17,8 @@ from muster.base.world import TrioClock
 from muster.control.requests import Caller
 from muster.store.feed import Feed
 from muster.store.handlers.keys import WatchHandlers
+from muster.store.handlers.stored_records import StoredRecords
+from muster.store.watching import Watching
 from muster_protocol.control.store import KvWatchItem, KvWatchParams
 from muster_protocol.errors import Refused
 from muster_protocol.store.history import History, Page, WatchKeys
@@ -31,7 +34,7 @@ class Daemon:
         self.history = History(0)
         self.feed = Feed(lambda: self.history, TrioClock(), lambda: None)
         self.watches = 0
-        self.consistency = SimpleNamespace(watch=self.watch)
+        self.consistency = SimpleNamespace(watch=self.watch, revision=lambda: self.history.revision)
         node = FakeNode(store=lambda: self.consistency)
         self.methods = WatchHandlers(node, nursery)
 
@@ -180,4 +183,39 @@ async def test_a_client_who_comes_late_hears_that_the_shared_watch_has_ended() -
         nursery.start_soon(late.run, daemon)
         await trio.testing.wait_all_tasks_blocked()
         assert (late.heard, late.error) == ([1], "not-quorate")
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize(("after", "error"), [(3, ""), (4, "forgotten")])
+async def test_a_revision_that_the_quorum_never_had_ends_the_watch(
+    after: int, error: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A watcher outlives its cluster, which is set up anew. A node that only lags is no reason."""
+
+    async def revision_of_quorum(_records: StoredRecords) -> int:
+        return 3
+
+    monkeypatch.setattr(StoredRecords, "revision_of_quorum", revision_of_quorum)
+    async with trio.open_nursery() as nursery:
+        daemon, client = Daemon(nursery), Client(after)
+        nursery.start_soon(client.run, daemon)
+        await trio.testing.wait_all_tasks_blocked()
+        assert client.error == error
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize(("keys", "error"), [(1_000, ""), (1_030, "forgotten")])
+async def test_a_revision_that_fits_no_message_lets_the_client_list_again(
+    keys: int, error: str
+) -> None:
+    """A lease ends, and takes a megabyte of keys with it."""
+    async with trio.open_nursery() as nursery:
+        daemon, client = Daemon(nursery), Client(0)
+        ports: Any = SimpleNamespace(world=SimpleNamespace(clock=TrioClock()))
+        voter: Any = SimpleNamespace(feed=daemon.feed)
+        daemon.consistency.watch = Watching(ports, voter=lambda: voter).follow
+        daemon.commit(*(f"a{number:0999}" for number in range(keys)))
+        nursery.start_soon(client.run, daemon)
+        await trio.testing.wait_all_tasks_blocked()
+        assert (client.error, len(client.heard)) == (error, 0 if error else keys)
         nursery.cancel_scope.cancel()
