@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -19,6 +20,8 @@ if TYPE_CHECKING:
     from muster_protocol.health.problems import Message
 
 SCHEMA: Final = "muster.alarms/1"
+
+HIDDEN: Final = "(hidden)"
 
 DECLINING: Final = (400, 403, 406, 413, 414, 418, 422, 431, 451, 500)
 """The statuses with which chat services and firewalls refuse a text."""
@@ -58,9 +61,18 @@ class HttpAddress:
                 status = response.status
                 return await response.read()
         except OSError as error:
-            if status in DECLINING:
-                raise Declined(str(error)) from error
-            raise
+            kind_of_error = Declined if status in DECLINING else OSError
+            reason = _without_target(str(error), target) if status else str(error)
+            raise kind_of_error(reason) from error
+
+
+def _without_target(reason: str, target: str) -> str:
+    """Many error pages quote the path and the query, and every viewer sees the reason. The quote
+    may be escaped or cut off, so each long word of it is hidden, too."""
+    for part in target.split("?"):
+        if len(part) > 1:
+            reason = reason.replace(part, HIDDEN)
+    return re.sub(r"[\w-]{8,}", lambda word: HIDDEN if word[0] in target else word[0], reason)
 
 
 class Webhook:

@@ -43,6 +43,9 @@ class Inbox(HttpStub):
         elif exchange.route == "/closes":
             exchange.begin(200, {"content-length": 100})
             exchange.wfile.write(b"half")
+        elif exchange.route.startswith("/gone/"):
+            quoted = exchange.path.replace("/", "&#x2F;") if "?" in exchange.path else exchange.path
+            exchange.reply(404, f"Cannot POST {quoted}".encode())
         elif exchange.route == "/refuses":
             exchange.reply(403, b"who are you?")
         else:
@@ -108,6 +111,17 @@ async def test_a_webhook_that_fails_says_why_and_not_its_url(
     assert sent.why
     assert route not in sent.why
     assert sent.hint.startswith(hint)
+
+
+@pytest.mark.parametrize(
+    "target", ["/gone/Xq7", "/gone/Xq7abcdefgh?key=Xq7", "/gone/" + 200 * "Xq7"]
+)
+async def test_an_error_page_that_quotes_the_url_does_not_reveal_it(target: str) -> None:
+    """The reason reaches the status page, and everybody who may view."""
+    with Inbox() as inbox:
+        sent = await send(webhook=inbox.url + target)
+    assert "status 404: Cannot POST" in sent.why
+    assert "Xq7" not in sent.why
 
 
 async def test_a_file_without_a_url_is_named_but_not_shown(tmp_path: Path) -> None:
