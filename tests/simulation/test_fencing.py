@@ -30,8 +30,10 @@ class Switch:
         self.used: list[str] = []
         self.variables: Mapping[str, str] = {}
 
-    async def run(self, command: Sequence[str], *, variables: Mapping[str, str]) -> CommandResult:
-        assert command == ("off",)
+    async def run(
+        self, command: Sequence[str], *, variables: Mapping[str, str], awaits_background: bool
+    ) -> CommandResult:
+        assert (command, awaits_background) == (("off",), True)
         self.variables = variables
         self.used.append(variables["MUSTER_NODE"])
         await trio.sleep(self.takes_s)

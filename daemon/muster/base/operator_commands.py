@@ -28,16 +28,21 @@ OUTPUT_BYTES_MAX: Final = 64 * 1024
 GRACE_S: Final = 1.0
 """The time between SIGTERM and SIGKILL. Whoever cancels a command may have to wait so long."""
 
+LINGER_S: Final = 5.0
+"""How long the output of a command is read after its end. A process that it has left in the
+background may hold the pipes for ever, as the master of `ssh` does with ControlPersist."""
+
 POLL_INTERVAL_S: Final = 0.01
 
 
 class CommandRequest(msgspec.Struct, frozen=True):
     """`text`: the command's standard input. `variables`: those that it gets besides. Their names
-    begin with MUSTER_."""
+    begin with MUSTER_. `awaits_background`: wait for all processes that hold its output."""
 
     command: Sequence[str]
     text: bytes
     variables: Mapping[str, str]
+    awaits_background: bool = False
 
 
 class CommandResult(msgspec.Struct, frozen=True):
@@ -49,14 +54,18 @@ class CommandResult(msgspec.Struct, frozen=True):
 
 
 async def run_command(
-    command: Sequence[str], *, text: bytes = b"", variables: Mapping[str, str] | None = None
+    command: Sequence[str],
+    *,
+    text: bytes = b"",
+    variables: Mapping[str, str] | None = None,
+    awaits_background: bool = False,
 ) -> CommandResult:
-    """Run a command to its end. `text`, `variables`: as in `CommandRequest`.
+    """Run a command to its end. The options are those of `CommandRequest`.
 
     Errors: OSError if it cannot be started, or writes too much.
     Cancellation: all its processes end, except those that left its process group.
     """
-    request = CommandRequest(command, text, variables or {})
+    request = CommandRequest(command, text, variables or {}, awaits_background)
     return await _run_outside(request) or await run_here(request, os.environ)
 
 
@@ -100,9 +109,13 @@ async def run_here(request: CommandRequest, environment: Mapping[str, str]) -> C
     errors = bytearray()
     try:
         async with process.stdout, process.stderr, trio.open_nursery() as nursery:
-            nursery.start_soon(_write, process.stdin, request.text)
-            nursery.start_soon(_read, process.stdout, output, nursery.cancel_scope)
-            nursery.start_soon(_read, process.stderr, errors, nursery.cancel_scope)
+            if not request.awaits_background:
+                nursery.start_soon(_cancel_after_end, process, nursery.cancel_scope)
+            async with trio.open_nursery() as pipes:
+                pipes.start_soon(_write, process.stdin, request.text)
+                pipes.start_soon(_read, process.stdout, output, nursery.cancel_scope)
+                pipes.start_soon(_read, process.stderr, errors, nursery.cancel_scope)
+            nursery.cancel_scope.cancel()
         if max(len(output), len(errors)) > OUTPUT_BYTES_MAX:
             raise OSError(f"the command printed more than {OUTPUT_BYTES_MAX // 1024} KiB")
         code = await process.wait()
@@ -112,6 +125,12 @@ async def run_here(request: CommandRequest, environment: Mapping[str, str]) -> C
         raise
     lines = (line.strip() for line in reversed(errors.decode(errors="replace").split("\n")))
     return CommandResult(code, output.decode(errors="replace"), next(filter(None, lines), ""))
+
+
+async def _cancel_after_end(process: trio.Process, reading: trio.CancelScope) -> None:
+    await process.wait()
+    await TrioClock().sleep(LINGER_S)
+    reading.cancel()
 
 
 async def _end_group(process: trio.Process) -> None:

@@ -28,7 +28,8 @@ async def fence_host(node: HostContext, host: UnresponsiveHost) -> str:
     }
     with node.clock.move_on_after(settings.within_s):
         try:
-            ended = await run_command(settings.command, variables=variables)
+            # The host may be on until the command's last process has ended.
+            ended = await run_command(settings.command, variables=variables, awaits_background=True)
         except OSError as error:
             return f"{settings.command[0]} cannot be run: {error.strerror or error}"
         if not ended.code:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import socket
 import threading
 from collections.abc import Iterator
@@ -134,3 +135,25 @@ async def test_all_its_processes_end_when_nobody_waits(
         nursery.cancel_scope.cancel()
     async with held:
         assert await held.receive_some() == b"", "it ends with the last process that holds it"
+
+
+@pytest.mark.parametrize("is_outside", [True, False])
+async def test_a_command_has_ended_although_a_background_process_holds_its_output(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_outside: bool
+) -> None:
+    """An alert that a script has delivered must not count as failed, and be sent again."""
+    monkeypatch.setattr(operator_commands, "LINGER_S", 0.01)
+    monkeypatch.setenv("PLACE", str(tmp_path / "fifo"))
+    command = [*SLOW, *([] if is_outside else ["inside"])]
+    with trio.fail_after(60):
+        ended = await run_command(command, variables={"MUSTER_END": "echo $! >&9; exit 3"})
+    os.kill(int((tmp_path / "fifo").read_text().split()[-1]), signal.SIGKILL)
+    assert ended.code == 3
+
+
+async def test_a_fence_command_lasts_as_long_as_its_background_processes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(operator_commands, "LINGER_S", 0.0)
+    ended = await run_command(["sh", "-c", "(sleep 0.1; echo off) &"], awaits_background=True)
+    assert ended.output == "off\n"
