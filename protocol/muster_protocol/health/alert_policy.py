@@ -132,11 +132,13 @@ class ProgramEvent(msgspec.Struct, frozen=True):
 
 class AlertSettings(msgspec.Struct, frozen=True):
     """Event: the configured alert channels, and the silences of operators.
-    `program_channels`: the channel to the receivers of each program that has some."""
+    `program_channels`: the channel to the receivers of each program that has some.
+    `is_changed`: `[alerts]` has other values now, which may have repaired a channel."""
 
     channels: tuple[str, ...]
     silences: Mapping[str, Silence] = {}
     program_channels: Mapping[str, str] = {}
+    is_changed: bool = False
 
 
 class Sent(msgspec.Struct, frozen=True):
@@ -226,11 +228,7 @@ class AlertPolicy:
         if isinstance(event, ProblemEnded):
             effects += self._problem_ended(problem_key(event.key, event.node), now)
         elif isinstance(event, AlertSettings):
-            self._channels = {
-                name: self._channels.get(name) or _Channel() for name in event.channels
-            }
-            self._silences = event.silences
-            self._program_channels = event.program_channels
+            self._configure(event, now)
         elif isinstance(event, Happened) and self._channels:
             key = problem_key(event.problem.key, event.problem.node)
             effects += self._store(key, ProblemRecord(_sanitised(event.problem), (), now))
@@ -246,6 +244,16 @@ class AlertPolicy:
         for name, channel in self._channels.items():
             effects += self._next_message(name, channel, now)
         return (*effects, *self._drop_ended(now))
+
+    def _configure(self, settings: AlertSettings, now: float) -> None:
+        self._channels = {
+            name: self._channels.get(name) or _Channel() for name in settings.channels
+        }
+        self._silences = settings.silences
+        self._program_channels = settings.program_channels
+        for channel in self._channels.values():
+            if settings.is_changed and channel.failures and channel.due is not None:
+                channel.due = now
 
     def _follow_clock(self, now: float) -> list[Effect]:
         """If the clock has jumped, move all times by as much."""
@@ -282,8 +290,7 @@ class AlertPolicy:
         if before is None or before.over:
             # A new problem, or one that is back.
             begins = (*before.begins, now)[-FLAPS:] if before else (now,)
-            if before and any(each.kind != "over" for each in before.last_messages.values()):
-                # Its readers have not heard of its end, so for them it is one outage.
+            if before and _is_one_outage(before, now):
                 problem = replace(problem, since=min(problem.since, before.problem.since))
             return self._store(key, ProblemRecord(problem, begins, 0.0, last_messages))
         # A problem that lasts has another text or severity.
@@ -497,6 +504,8 @@ def _next_notice_kind(
     # The problem lasts, but there was no alert yet, or the last one said that it was over.
     if last is None or not was_alerted:
         return "began"
+    if last.wall < min(record.problem.since, record.begins[-1]):  # it was about an earlier outage
+        return "began"
     if record.problem.severity is Severity.ERROR and last.severity is not Severity.ERROR:
         return "worse"
     is_error = record.problem.severity is Severity.ERROR
@@ -508,6 +517,14 @@ def _next_notice_kind(
 def recent_begins(record: ProblemRecord, now: float) -> int:
     """How often the problem began in the last `FLAP_WINDOW_S`."""
     return sum(now - begin < FLAP_WINDOW_S for begin in record.begins)
+
+
+def _is_one_outage(ended: ProblemRecord, now: float) -> bool:
+    """Whether a problem that is back only goes on for its readers, who have not heard of its end.
+    Not so if that message was overdue, as in a silence: they may know of the end by themselves."""
+    kinds = [each.kind for each in ended.last_messages.values()]
+    is_overdue = now > ended.over + GROUP_WAIT_S + END_HOLD_S and "flaps" not in kinds
+    return not is_overdue and any(kind != "over" for kind in kinds)
 
 
 def _has_just_ended(record: ProblemRecord, now: float) -> bool:

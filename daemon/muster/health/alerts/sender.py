@@ -154,7 +154,8 @@ class AlertSender(Agent):
     async def _check(self) -> None:
         node = self._node
         settings = self._node.config.alerts
-        if settings != self._channel_settings:
+        is_changed = settings != self._channel_settings
+        if is_changed:
             self._channels = channels_of(settings, node.world)
             self._channel_settings = settings
             used = (*self._channels, "ping" if settings.ping_url else "")
@@ -185,7 +186,9 @@ class AlertSender(Agent):
                 if channel not in self.program_channels.values():
                     del self.failing[channel]
             silences = self._silences(self._term, leadership)
-            policy_settings = AlertSettings(tuple(self._channels), silences, self.program_channels)
+            policy_settings = AlertSettings(
+                tuple(self._channels), silences, self.program_channels, is_changed
+            )
             happened = self._events
             self._events = []
             self._handle(self._term, [policy_settings, *happened, *changes(before, self._problems)])

@@ -67,6 +67,8 @@ class Leaders:
                 self._silences[what] = Silence(now + float(minutes) * MINUTE_S)
             case ["next", "leader"]:
                 self._policy = self._lead(now)
+            case ["settings", "change"]:
+                return self._handle(AlertSettings(self._ways, is_changed=True), now)
             case [way, "fails"]:
                 self._broken.add(way)
             case [_, "refuses", who]:
