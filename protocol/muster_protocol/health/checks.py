@@ -61,6 +61,8 @@ def evaluate_check(
     verb = "says" if code else "has no result"
     text = f"the check {name} of {node} {verb}: {line[:LINE_MAX]}"
     step = f"see more, on {node}: {shlex.join(check.command)}"
+    if len(check.command) > 1:  # plugins take passwords as arguments, and all viewers read this
+        step = f"see more: run the command of [health.checks.{name}] on {node}"
     is_critical = code == CRITICAL
     if code is None:
         step = f"correct [health.checks.{name}] in the settings of {node}, or what it runs"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import shlex
 from typing import TYPE_CHECKING, Final
 
 import trio
@@ -51,7 +50,7 @@ class Checks:
     async def _run(self, name: str, check: HealthCheck, state: CheckState) -> None:
         command = check.command
         code = None
-        output = f"{shlex.join(command)} did not end within {CHECK_TIMEOUT_S:g} s"
+        output = f"{command[0]} did not end within {CHECK_TIMEOUT_S:g} s"
         async with self._slots:
             with self._clock.move_on_after(CHECK_TIMEOUT_S):
                 try:

@@ -29,7 +29,7 @@ def test_a_result_reads_as_the_first_line_of_the_output(
     assert problem is not None
     assert (problem.key, problem.severity.value) == ("check:raid", severity)
     assert problem.text == f"the check raid of web2 says: {text}"
-    assert problem.next == "see more, on web2: check_raid 'my disk'"
+    assert problem.next == "see more: run the command of [health.checks.raid] on web2"
     assert problem.drains is (code == 2)
 
 
@@ -45,3 +45,11 @@ def test_a_flaky_check_alerts_nobody_and_runs_again_soon() -> None:
         now = state.due_at
     assert due == [60.0, 60.0, 300.0, 60.0, 60.0, 300.0, 300.0, 300.0]
     assert results == [None, None, None, None, None, "error", "warning", None]
+
+
+def test_a_problem_quotes_only_a_command_without_arguments() -> None:
+    """An argument may be a password, and settings are only for administrators."""
+    for command, is_quoted in ((("check_db",), True), (("check_db", "-p", "secret"), False)):
+        problem = evaluate_check("db", "web2", HealthCheck(command=command), 2, "down", wall=0.0)
+        assert problem is not None
+        assert (command[-1] in problem.next) is is_quoted

@@ -38,6 +38,6 @@ async def test_each_check_has_its_result_until_it_is_changed_or_removed(monkeypa
         await until(lambda: [each.text for each in running.problems()] == [mended])
         monkeypatch.setattr(checks, "CHECK_TIMEOUT_S", 0.1)
         node.config = Config(health=HealthSection(checks={"hangs": check("sleep 100")}))
-        late = "the check hangs of web2 has no result: /bin/sh -c 'sleep 100' did not end within"
+        late = "the check hangs of web2 has no result: /bin/sh did not end within"
         await until(lambda: [each.text for each in running.problems()] == [f"{late} 0.1 s"])
         nursery.cancel_scope.cancel()
