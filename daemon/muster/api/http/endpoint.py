@@ -68,7 +68,7 @@ class Endpoint:
         if route.is_stream:
             duration_s = incoming.params.duration_s
             framing = format_for(",".join(request.headers.getlist("Accept")))
-            await send_stream(route.run(incoming), framing, duration_s, send, incoming.client.clock)
+            await send_stream(route.run(incoming), framing, duration_s, send, incoming.client)
             return None
         result = await route.run(incoming)
         if isinstance(result, Response):

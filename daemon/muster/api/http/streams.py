@@ -1,7 +1,8 @@
 """Sends the items of a stream as lines of JSON, or as Server-Sent Events.
 
 An error before the first item gets its own status. A later one is the last item. By the heartbeats,
-both ends, and the proxies between them, see that the connection lives.
+both ends, and the proxies between them, see that the connection lives. A heartbeat also says that
+the daemon answers, or a client would wait on a frozen host while the others have news.
 """
 
 from __future__ import annotations
@@ -20,10 +21,15 @@ from muster.api.http.clients import DaemonClient
 from muster.api.http.errors import ApiError, Error, describe
 from muster.api.http.values import to_json
 from muster.base.world import Clock
+from muster.client.errors import TimedOut, Unreachable
+from muster_protocol.control.bases import NoParams
 from muster_protocol.errors import MusterError
 
 HEARTBEAT_INTERVAL_S: Final = 10.0
 """Well below the 30 to 60 s after which proxies end a silent connection."""
+
+PROBE_TIMEOUT_S: Final = 5.0
+"""How long the daemon may take to answer before a heartbeat. Clients wait for 30 s."""
 
 START_TIMEOUT_S: Final = 0.5
 """How long the status waits for an error or the first item. A quiet stream has neither."""
@@ -107,10 +113,15 @@ async def following(client: DaemonClient, method: str, **fields: Any) -> AsyncGe
 
 
 async def send_stream(
-    items: AsyncGenerator[Any], framing: Framing, duration_s: Duration, send: Send, clock: Clock
+    items: AsyncGenerator[Any],
+    framing: Framing,
+    duration_s: Duration,
+    send: Send,
+    client: DaemonClient,
 ) -> None:
     """Send the whole response. Errors: those that come before the first item; nothing is sent
     then."""
+    clock = client.clock
     sender, receiver = trio.open_memory_channel[Any](0)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_forward, items, sender, duration_s or math.inf, clock)
@@ -121,7 +132,7 @@ async def send_stream(
             headers = ((b"content-type", framing.content_type.encode()), *_HEADERS)
             await send({"type": "http.response.start", "status": 200, "headers": headers})
             await _send_item(first, framing, send)
-            await _send_rest(receiver, framing, send, clock)
+            await _send_rest(receiver, framing, send, client)
     if isinstance(first, MusterError):
         raise first
 
@@ -141,17 +152,26 @@ async def _forward(
 
 
 async def _send_rest(
-    receiver: trio.MemoryReceiveChannel[Any], framing: Framing, send: Send, clock: Clock
+    receiver: trio.MemoryReceiveChannel[Any], framing: Framing, send: Send, client: DaemonClient
 ) -> None:
     while True:
         item = None
-        with clock.move_on_after(HEARTBEAT_INTERVAL_S):
+        with client.clock.move_on_after(HEARTBEAT_INTERVAL_S):
             try:
                 item = await receiver.receive()
             except trio.EndOfChannel:
                 break
-        await _send_item(item, framing, send)
+        if item is not None or await _daemon_answers(client):
+            await _send_item(item, framing, send)
     await send({"type": "http.response.body", "body": framing.end()})
+
+
+async def _daemon_answers(client: DaemonClient) -> bool:
+    try:
+        await client.ask("version", NoParams(), timeout_s=PROBE_TIMEOUT_S)
+    except MusterError as error:  # a refusal is an answer, too
+        return not isinstance(error, TimedOut | Unreachable)
+    return True
 
 
 async def _send_item(item: Any, framing: Framing, send: Send) -> None:

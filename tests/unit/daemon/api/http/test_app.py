@@ -362,6 +362,18 @@ async def test_a_quiet_stream_has_heartbeats(
     await expect(rb"(: keep-alive\n\n)+event: end\ndata: {}\n\n", accept="text/event-stream")
 
 
+async def test_a_stream_has_no_heartbeats_while_its_daemon_is_frozen(
+    api: Api, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The client then resumes on another host."""
+    for name in ("START_TIMEOUT_S", "HEARTBEAT_INTERVAL_S", "PROBE_TIMEOUT_S"):
+        monkeypatch.setattr(streams, name, 0.001)
+    daemon.answers("events", SILENCE)
+    daemon.answers("version", SILENCE)
+    answer = await api.ask("GET /v1/events/stream?duration_s=0.2")
+    assert answer.body in (b"", b"\n")  # one comes with the status
+
+
 @pytest.mark.parametrize(
     ("accept", "media_type"),
     [
