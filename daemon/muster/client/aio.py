@@ -27,7 +27,6 @@ import anyio.lowlevel
 from muster.client import calls
 from muster.client._backends.base import Backend
 from muster.client._blobs import Blobs
-from muster.client._forks import PerProcess
 from muster.client._lease_clock import lease_lost
 from muster.client._releasing import release
 from muster.client._renewal import Renewal
@@ -129,6 +128,9 @@ class _LoopState:
     def __init__(self, pool: Pool) -> None:
         self.pool = pool
         self.bursts = Bursts(pool.backend)
+        self.identity = Identity()
+        self.write_lock = anyio.Lock()
+        """Keeps the changes of `identity` in order. It could not wake a task of another loop."""
 
 
 def _backend(loop: object, clock: Clock | None) -> Backend:
@@ -179,8 +181,6 @@ class AsyncClient(AsyncCluster):
         self._timeout_s = timeout_s
         self._name = name
         self._clock = clock
-        self._identity = Identity()
-        self._write_lock = PerProcess(anyio.Lock)
         self._idle_identities: list[Identity] = []
         """Sessions of `change` that are not in use."""
         self._lanes = Lanes()
@@ -237,16 +237,15 @@ class AsyncClient(AsyncCluster):
         if not isinstance(params, ChangeParams):
             return await self._call(state, method, params, timeout_s)
         began = self._clock.now()
-        write_lock = self._write_lock.get()
         with self._clock.move_on_after(timeout_s) as waiting:
-            await write_lock.acquire()
+            await state.write_lock.acquire()
         if waiting.cancelled_caught:
             raise calls.no_answer(timeout_s)  # the change was never sent
         try:
             left_s = max(0.0, began + timeout_s - self._clock.now())
-            return await self._call(state, method, self._identity.numbered(params), left_s)
+            return await self._call(state, method, state.identity.numbered(params), left_s)
         finally:
-            write_lock.release()
+            state.write_lock.release()
 
     async def _change(
         self, method: str, /, *, timeout_s: float | None = None, **fields: Any

@@ -211,3 +211,15 @@ async def test_a_change_in_doubt_is_unknown_where_the_daemon_is_gone_since(
             nursery.start_soon(start_clock, mock_clock, daemon)
             with pytest.raises(Unknown, match="no final answer"):
                 await cluster.call("kv.put", key="k", value=b"v", timeout_s=0.3)
+
+
+async def test_a_change_does_not_wait_for_one_in_another_event_loop(daemon: FakeDaemon) -> None:
+    """Each thread of a server runs a loop of its own, and all share one client."""
+    daemon.answers("kv.put", SILENCE)
+    daemon.answers("kv.delete", a_kv_result())
+    async with connect(str(daemon.path), timeout_s=60.0) as cluster, trio.open_nursery() as nursery:
+        nursery.start_soon(lambda: cluster.call("kv.put", key="a", value=b"", timeout_s=600.0))
+        await trio.to_thread.run_sync(wait_for, lambda: daemon.params("kv.put"), 60.0, "no put")
+        await trio.to_thread.run_sync(trio.run, lambda: cluster.call("kv.delete", key="b"))
+        nursery.cancel_scope.cancel()
+    assert daemon.params("kv.put")[0].session != daemon.params("kv.delete")[0].session
