@@ -365,7 +365,9 @@ def watch(prefix: str, after: int | None, command: list[str], context: Context) 
     if command:
         await_daemon(context)
     for change in context.client.kv.watch(prefix, after=after):
-        if command:
+        if command and "\0" in change.key:
+            context.terminal.note(f"{change.key!r} is skipped: MUSTER_KEY cannot hold a zero byte")
+        elif command:
             value = change.entry.value if change.entry is not None else b""
             variables = {
                 "MUSTER_REVISION": str(change.revision),

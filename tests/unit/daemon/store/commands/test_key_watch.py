@@ -15,11 +15,13 @@ SET = KeyChange(
 DELETED = KeyChange(key="a/1", revision=8)
 
 
-def watched(daemon: FakeDaemon, *words: str) -> subprocess.CompletedProcess[str]:
+def watched(
+    daemon: FakeDaemon, *words: str, first: KeyChange = SET
+) -> subprocess.CompletedProcess[str]:
     """Watch until the daemon says that it has forgotten later changes."""
     items = [
         KvWatchItem(revision=6),
-        KvWatchItem(revision=8, changes=[SET, DELETED]),
+        KvWatchItem(revision=8, changes=[first, DELETED]),
         KvWatchItem(revision=20, forgotten=True),
     ]
     daemon.answers("kv.watch", Stream(items))
@@ -44,3 +46,9 @@ def test_a_command_runs_for_each_change_and_may_fail(daemon: FakeDaemon) -> None
     ended = watched(daemon, "--", "sh", "-c", script)
     assert ended.stdout.splitlines() == ["put a/1 7 red", "delete a/1 8 "]
     assert ended.stderr.count("a/1: sh failed with 3") == 2
+
+
+def test_a_key_that_no_variable_can_hold_does_not_end_the_watch(daemon: FakeDaemon) -> None:
+    first = KeyChange(key="a/1\0b", revision=7)
+    ended = watched(daemon, "--", "sh", "-c", "echo $MUSTER_REVISION", first=first)
+    assert (ended.stdout, "is skipped" in ended.stderr) == ("8\n", True)
