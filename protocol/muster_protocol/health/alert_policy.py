@@ -87,6 +87,10 @@ FLAP_WINDOW_S: Final = 3_600.0
 CONFIRM_TIMEOUT_S: Final = 600.0
 """A rule may need to see a vital sign for minutes before it reports a problem."""
 
+CONFIRM_MEMBER_S: Final = 45.0
+"""The same for problems of members and voters, which a leader sees within seconds. It is below
+`GROUP_WAIT_S`, so that no channel gets an alert about one that is over."""
+
 CHECK_INTERVAL_S: Final = 60.0
 """Time between two checks for messages that are due, while there are problems."""
 
@@ -188,7 +192,9 @@ class AlertPolicy:
         self._records = {key: _not_after(now, record) for key, record in records.items()}
         self._now = now
         self._unconfirmed = {
-            key: now + CONFIRM_TIMEOUT_S for key, stored in records.items() if not stored.over
+            key: now + _confirm_timeout_s(stored)
+            for key, stored in records.items()
+            if not stored.over
         }
         self._channels: dict[str, _Channel] = {}
         self._silences: Mapping[str, Silence] = {}
@@ -313,7 +319,7 @@ class AlertPolicy:
         if record is None or record.over:
             return []
         if self._is_hidden(record.problem, now) and not record.problem.key.startswith("link:"):
-            self._unconfirmed[key] = now + CONFIRM_TIMEOUT_S
+            self._unconfirmed[key] = now + _confirm_timeout_s(record)
             return []
         return self._store(key, replace(record, over=now))
 
@@ -517,6 +523,11 @@ def _next_notice_kind(
 def recent_begins(record: ProblemRecord, now: float) -> int:
     """How often the problem began in the last `FLAP_WINDOW_S`."""
     return sum(now - begin < FLAP_WINDOW_S for begin in record.begins)
+
+
+def _confirm_timeout_s(record: ProblemRecord) -> float:
+    is_of_member = record.problem.key in (*HOST_DOWN_KEYS, "voter")
+    return CONFIRM_MEMBER_S if is_of_member else CONFIRM_TIMEOUT_S
 
 
 def _is_one_outage(ended: ProblemRecord, now: float) -> bool:
