@@ -38,7 +38,7 @@ class Block(contextlib._GeneratorContextManager[T]):
 
 
 def contextmanager(function: Callable[P, Generator[T]]) -> Callable[P, Block[T]]:
-    """Like `contextlib.contextmanager`."""
+    """Turn a generator function into one that returns a `Block`."""
 
     @functools.wraps(function)
     def block(*args: P.args, **kwargs: P.kwargs) -> Block[T]:
