@@ -9,8 +9,9 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections.abc import Callable, Generator
-from contextlib import asynccontextmanager
-from typing import Any, ParamSpec, TypeVar
+from contextlib import AbstractContextManager, asynccontextmanager
+from types import TracebackType
+from typing import ParamSpec, TypeVar
 
 from muster_protocol.errors import UsageError
 
@@ -18,13 +19,28 @@ __all__ = ["asynccontextmanager", "contextmanager"]
 
 P = ParamSpec("P")
 T = TypeVar("T")
-Function = TypeVar("Function", bound=Callable[..., Any])
+R = TypeVar("R")
 
 
-class Block(contextlib._GeneratorContextManager[T]):
+class Block(AbstractContextManager[T]):
     """A `with` block that decorates only functions whose body runs during the call."""
 
-    def __call__(self, function: Function) -> Function:
+    def __init__(self, make: Callable[[], AbstractContextManager[T]]) -> None:
+        self._make = make
+        self._block = make()
+
+    def __enter__(self) -> T:
+        return self._block.__enter__()
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> bool | None:
+        return self._block.__exit__(kind, error, traceback)
+
+    def __call__(self, function: Callable[P, R]) -> Callable[P, R]:
         """Errors: UsageError."""
         import inspect  # commands start faster without it
 
@@ -34,14 +50,21 @@ class Block(contextlib._GeneratorContextManager[T]):
                 "an async function or a generator would run after this decorator has released its"
                 " lock or lease: use a with block inside the function"
             )
-        return super().__call__(function)
+
+        @functools.wraps(function)
+        def decorated(*args: P.args, **kwargs: P.kwargs) -> R:
+            with self._make():
+                return function(*args, **kwargs)
+
+        return decorated
 
 
 def contextmanager(function: Callable[P, Generator[T]]) -> Callable[P, Block[T]]:
     """Turn a generator function into one that returns a `Block`."""
+    make = contextlib.contextmanager(function)
 
     @functools.wraps(function)
     def block(*args: P.args, **kwargs: P.kwargs) -> Block[T]:
-        return Block(function, args, kwargs)
+        return Block(functools.partial(make, *args, **kwargs))
 
     return block
