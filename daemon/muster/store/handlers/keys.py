@@ -290,10 +290,11 @@ class WatchHandlers:
 
     async def _check_reached(self, after: int) -> None:
         """Errors: Compacted if the store has never had this revision. The client knows it from a
-        cluster that was replaced since, and would miss all changes up to that number."""
-        if after > consistency_of(self._node).revision():
+        cluster that was replaced since, and would miss all changes up to that number. The next
+        revision is allowed, because programs that were written for etcd add 1."""
+        if after > consistency_of(self._node).revision() + 1:
             revision = await StoredRecords(self._node).revision_of_quorum()
-            if after > revision:
+            if after > revision + 1:
                 raise Compacted(revision)
 
     def _pages(self, prefix: str, after: int) -> AsyncGenerator[Page]:

@@ -186,7 +186,7 @@ async def test_a_client_who_comes_late_hears_that_the_shared_watch_has_ended() -
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.parametrize(("after", "error"), [(3, ""), (4, "forgotten")])
+@pytest.mark.parametrize(("after", "error"), [(3, ""), (4, ""), (5, "forgotten")])
 async def test_a_revision_that_the_quorum_never_had_ends_the_watch(
     after: int, error: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
