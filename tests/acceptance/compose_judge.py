@@ -271,6 +271,11 @@ class Comparer:
             options = [f"size={given['size']}"] if "size" in given else []
             options += [f"mode={given['mode']:o}"] if "mode" in given else []
             tmpfs.add(f"{each['target']}:{','.join(options)}".rstrip(":"))
+        tmpfs = {f"{each}{',' if ':' in each else ':'}notmpcopyup" for each in tmpfs}
+        sent = {each.split(":")[1] for each in member.get("file", ())}
+        for each in wanted:  # a directory hides that of the image
+            if each["target"] in sent and os.path.isdir(each["source"]):
+                tmpfs.add(f"{each['target']}:ro,mode=755,notmpcopyup")
         yield "tmpfs", tmpfs, set(member.pop("tmpfs", ()))
         entries = [
             (key, *each.split(":")) for key in ("file", "volume") for each in member.pop(key, ())

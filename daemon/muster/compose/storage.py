@@ -1,7 +1,8 @@
 """Decides where each mount of a project goes.
 
 a named or anonymous volume          a folder of the data directory (`folders`)
-a file, or a read-only directory     a `file` of the declaration, as long as that has capacity
+a file, or a read-only directory     a `file` of the declaration, as long as that has capacity.
+                                     A tmpfs below a directory's files hides those of the image
 an absolute path outside the project stays if it is read-only, and is refused otherwise
 any other path                       a folder of the data directory
 """
@@ -23,6 +24,7 @@ from muster.compose.report import Report
 from muster.compose.services import Service
 from muster_protocol.errors import UsageError
 from muster_protocol.programs.declare import DECLARATION_BYTES_MAX
+from muster_protocol.programs.rules.containers import BELOW_FILES, STARTS_EMPTY
 from muster_protocol.programs.rules.paths import VOLUME_NAME, is_in, overlap
 
 ENGINE_SOCKET: Final = re.compile(r".*/(docker|podman|containerd)\.sock")
@@ -67,6 +69,11 @@ class Storage:
                 with self._report.at(f"{service.name}: volumes"):
                     key, entry = self._entry(service.name, mount, files)
                     service.table.setdefault(key, []).append(entry)
+                    if key == "file" and os.path.isdir(mount.source):
+                        below = f"{mount.target}:{BELOW_FILES}"
+                        service.table.setdefault("tmpfs", []).append(below)
+            if "tmpfs" in service.table:
+                service.table["tmpfs"] = list(map(_starting_empty, service.table["tmpfs"]))
             has_data = any("ro" not in mount.options for mount in service.mounts)
             if DATABASE.fullmatch(service.table["image"]) and not has_data:
                 reason = "this database has no volume, so each restart loses its data: add one"
@@ -224,6 +231,14 @@ class Storage:
         )
         self.commands[f"mkdir -p {parent} && cp -aT {real} {target}"] = None
         return path
+
+
+def _starting_empty(tmpfs: str) -> str:
+    """As under Docker, unless it has an option of Podman for that."""
+    options = tmpfs.partition(":")[2]
+    if not {STARTS_EMPTY, "tmpcopyup"}.isdisjoint(options.split(",")):
+        return tmpfs
+    return f"{tmpfs}{',' if options else ':'}{STARTS_EMPTY}"
 
 
 def _has_content(path: str) -> bool:

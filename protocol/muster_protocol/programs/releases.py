@@ -25,6 +25,8 @@ from muster_protocol.programs.images import repository
 from muster_protocol.programs.options import option_of
 from muster_protocol.programs.privileges import privileges
 from muster_protocol.programs.records import START_GRACE_S, Container, Program, Task
+from muster_protocol.programs.rules.containers import BELOW_FILES, STARTS_EMPTY
+from muster_protocol.programs.rules.paths import is_in
 from muster_protocol.programs.workloads import (
     Address,
     Agent,
@@ -178,6 +180,8 @@ def _released(before: Task, after: Task, start_periods: list[float]) -> Task:
         container = replace(container, image=image, digest=new.digest, resolve=new.resolve)
         container = replace(container, routed=new.routed)  # it follows from the routes
         container = replace(container, secret_env=new.secret_env)
+        if _has_same_tmpfs(before, after):
+            container = replace(container, tmpfs=new.tmpfs)
         if container.pushed and new.pushed:  # whether it comes from a registry stays as it is
             container = replace(container, pushed=new.pushed)
     agent = before.agent
@@ -200,6 +204,26 @@ def _released(before: Task, after: Task, start_periods: list[float]) -> Task:
         files=after.files,
         secrets=after.secrets,
     )
+
+
+def _has_same_tmpfs(before: Task, after: Task) -> bool:
+    """Apart from those that belong to a directory of files. One may also get `STARTS_EMPTY`, which
+    release 0.6.0 did not give to that of a Compose service."""
+    old, new = _own_tmpfs(before), _own_tmpfs(after)
+    return len(old) == len(new) and all(
+        other in (one, f"{one}:{STARTS_EMPTY}", f"{one},{STARTS_EMPTY}")
+        for one, other in zip(old, new, strict=True)
+    )
+
+
+def _own_tmpfs(task: Task) -> list[str]:
+    assert task.container is not None
+    entries = ((each, *each.partition(":")) for each in task.container.tmpfs)
+    return [
+        entry
+        for entry, path, _, options in entries
+        if options != BELOW_FILES or not any(is_in(file.path, path) for file in task.files)
+    ]
 
 
 def _differences(allowed: Program, after: Program) -> list[str]:

@@ -53,6 +53,12 @@ TMPFS_OPTION: Final = (
 TMPFS: Final = rf"/[^:,]+(:({TMPFS_OPTION})(,({TMPFS_OPTION}))*)?"
 """Podman refuses other options of the kernel, such as uid."""
 
+STARTS_EMPTY: Final = "notmpcopyup"
+"""Without this option, Podman copies into a tmpfs what is below it. Docker does not."""
+
+BELOW_FILES: Final = f"ro,mode=755,{STARTS_EMPTY}"
+"""The options of a tmpfs that leaves a directory only the configuration files in it."""
+
 ULIMIT: Final = (
     r"(core|cpu|data|fsize|locks|memlock|msgqueue|nice|nofile|nproc|rss|rtprio|rttime|sigpending"
     r"|stack)=(?P<soft>-1|[0-9]{1,18})(:(?P<hard>-1|[0-9]{1,18}))?"

@@ -184,3 +184,21 @@ def test_a_refusal_names_the_options_that_users_write():
     after = Program(task=Task(agent=replace(AGENT, python="/x"), memory_bytes_max=1))
     with pytest.raises(Refused, match="cannot change `python`, `memory`"):
         releases.released(CI, before, after, who="token ci")
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "is_release"),
+    [
+        ((), ("/conf:ro,mode=755,notmpcopyup",), True),
+        (("/conf:ro,mode=755,notmpcopyup", "/a"), ("/a",), True),
+        (("/a", "/b:size=1m"), ("/a:notmpcopyup", "/b:size=1m,notmpcopyup"), True),
+        (("/a:notmpcopyup",), ("/a",), False),
+        (("/a:size=1m",), ("/a:notmpcopyup",), False),
+        ((), ("/conf:notmpcopyup",), False),
+        (("/hidden:ro,mode=755,notmpcopyup",), (), False),
+    ],
+)
+def test_a_release_changes_a_tmpfs_only_as_a_compose_file_needs_it(old, new, is_release):
+    files = (ConfigFile(path="/conf/site", content=b""),)
+    tasks = (Task(container=replace(IMAGE, tmpfs=each), files=files) for each in (old, new))
+    assert is_refused(*(Program(task=each) for each in tasks)) is not is_release

@@ -521,3 +521,18 @@ def test_a_value_of_the_wrong_kind_is_taken_or_refused(tmp_path: Path, seed: int
     file.write_text(yaml.safe_dump(document), encoding="utf-8")
     outcome = muster("import-compose", str(file), environ={"HOME": "/home/a", "FROM_SHELL": "x"})
     assert refusals(outcome) if outcome.code else members(outcome)
+
+
+def test_a_directory_and_a_tmpfs_hide_the_files_of_the_image(imported: Importer) -> None:
+    """nginx served the image's default.conf instead of the site in the mounted conf.d."""
+    text = """
+services:
+  web:
+    image: nginx
+    tmpfs: [/run, "/tmp:size=1m", "/copy:tmpcopyup"]
+    volumes: ["./conf.d:/conf.d:ro", "./conf.d/site:/site:ro", {type: tmpfs, target: /cache}]
+"""
+    assert members(imported(text, files={"conf.d/site": "mine"}))["web"]["tmpfs"] == [
+        *("/run:notmpcopyup", "/tmp:size=1m,notmpcopyup", "/copy:tmpcopyup"),
+        *("/conf.d:ro,mode=755,notmpcopyup", "/cache:notmpcopyup"),
+    ]
