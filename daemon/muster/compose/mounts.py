@@ -31,6 +31,13 @@ class Mount(msgspec.Struct, frozen=True):
     project's directory, or to ~."""
 
 
+class Granted(msgspec.Struct, frozen=True):
+    """A secret or config of a service. Compose applies `mode` only to one without a `file`."""
+
+    source: str
+    mode: int = 0o444
+
+
 class Paths(msgspec.Struct, frozen=True):
     """Where the relative paths of a file begin, and those with ~. `project`: the directory of
     the project, which differs from `directory` for an included file."""

@@ -16,7 +16,7 @@ import msgspec
 
 from muster.compose import builds, values
 from muster.compose.extension import EXTENSION
-from muster.compose.mounts import Paths, mount
+from muster.compose.mounts import Granted, Paths, mount
 from muster.compose.report import Report
 from muster.compose.variables import interpolated, read_env_file
 from muster.compose.yaml_files import Tagged, documents
@@ -241,14 +241,15 @@ def _volumes(value: Any, paths: Paths) -> dict[str, Any]:
     return {each.target: each for each in (mount(each, paths) for each in values.sequence(value))}
 
 
-def _granted(value: Any, directory: str) -> dict[str, Any]:
+def _granted(value: Any, directory: str) -> dict[str, Granted]:
     """The secrets or configs of a service, by their paths in the container."""
     granted = {}
     for each in values.sequence(value):
         entry = {"source": each} if isinstance(each, str) else each
         given = values.fields(entry, ("source", "target", "uid", "gid", "mode"))
         source = values.text(given.get("source"))
-        granted[posixpath.join(directory, values.text(given.get("target", source)))] = source
+        path = posixpath.join(directory, values.text(given.get("target", source)))
+        granted[path] = Granted(source, values.mode(given.get("mode", "0444")))
     return granted
 
 

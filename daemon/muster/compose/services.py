@@ -5,6 +5,7 @@ from __future__ import annotations
 import ipaddress
 import os
 import re
+import stat
 from collections.abc import Callable, Mapping
 from decimal import Decimal
 from typing import Any, Final
@@ -12,7 +13,7 @@ from typing import Any, Final
 from muster.compose import values
 from muster.compose.builds import Build, build_of
 from muster.compose.extension import EXTENSION, options_of
-from muster.compose.mounts import Mount
+from muster.compose.mounts import Granted, Mount
 from muster.compose.project import Project
 from muster.compose.report import Report
 from muster.compose.variables import read_env_file
@@ -328,8 +329,9 @@ class Service:
                 what = f"`ports` needs the address {address}: let it move, with `address`"
                 self._report.ask(what, self.name)
 
-    def _granted(self, section: str, sources: dict[str, str]) -> None:
-        for target, source in sources.items():
+    def _granted(self, section: str, sources: dict[str, Granted]) -> None:
+        for target, granted in sources.items():
+            source = granted.source
             entry = self._project.model[section].get(source)
             if entry is None:
                 raise UsageError(f"{source} is not among the top-level {section}")
@@ -339,7 +341,7 @@ class Service:
                 raise UsageError(f"{source} needs one of these, and no other: {', '.join(kinds)}")
             is_kept = section == "secrets" and self._project.keeps_secrets
             if "file" not in entry:
-                self._granted_text(section, os.path.normpath(target), entry, is_kept=is_kept)
+                self._granted_text(section, target, entry, granted.mode, is_kept=is_kept)
                 continue
             if not (is_kept or os.path.exists(entry["file"])):
                 raise UsageError(f"{entry['file']} does not exist")
@@ -352,10 +354,15 @@ class Service:
             self._note("`configs` are plain files that each user in the container may read")
 
     def _granted_text(
-        self, section: str, path: str, entry: dict[str, Any], *, is_kept: bool
+        self, section: str, target: str, entry: dict[str, Any], mode: int, *, is_kept: bool
     ) -> None:
+        path = os.path.normpath(target)
+        is_executable = bool(mode & stat.S_IXUSR)
+        if not mode & stat.S_IROTH:
+            what = f"each user in the container may read {path}, despite its `mode`"
+            self._report.ask(f"`{section}`: {what}", self.name)
         if "content" in entry:
-            self.add_file(path, values.text(entry["content"]))
+            self.add_file(path, values.text(entry["content"]), is_executable=is_executable)
             return
         variable = values.text(entry["environment"])
         if not is_kept and variable not in self._project.variables:
@@ -363,10 +370,11 @@ class Service:
         if section == "secrets":
             self.secret_variables[path] = variable
         else:
-            self.add_file(path, self._project.variables[variable])
+            self.add_file(path, self._project.variables[variable], is_executable=is_executable)
 
-    def add_file(self, path: str, text: str) -> None:
-        self.table.setdefault("inline-file", []).append({"path": path, "text": text})
+    def add_file(self, path: str, text: str, *, is_executable: bool = False) -> None:
+        flags = {"executable": True} if is_executable else {}
+        self.table.setdefault("inline-file", []).append({"path": path, "text": text, **flags})
 
     def _networks(self, given: dict[str, Any]) -> None:
         self.networks = sorted(given)

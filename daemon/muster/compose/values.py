@@ -95,6 +95,15 @@ def integer(value: Any) -> int:
     return int(read)
 
 
+def mode(value: Any) -> int:
+    """The permissions of a file. In quotes, they are octal also without a leading zero."""
+    if isinstance(value, Plain):
+        return integer(value)
+    if re.fullmatch(r"[0-7]{1,5}", text(value)) is None:
+        raise UsageError(f"{value!r} is no mode such as 0440")
+    return int(value, 8)
+
+
 def number(value: Any) -> float:
     if re.fullmatch(NUMBER, read := typed(value)) is None:
         raise UsageError(f"{value!r} is no number such as 0.5")

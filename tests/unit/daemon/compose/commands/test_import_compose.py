@@ -536,3 +536,21 @@ services:
         *("/run:notmpcopyup", "/tmp:size=1m,notmpcopyup", "/copy:tmpcopyup"),
         *("/conf.d:ro,mode=755,notmpcopyup", "/cache:notmpcopyup"),
     ]
+
+
+def test_the_mode_of_a_config_makes_it_executable(imported: Importer) -> None:
+    """A script under `content` ended with "Permission denied"."""
+    text = """
+services:
+  web:
+    image: web
+    configs:
+      - {source: hook, target: /a, mode: 0555}
+      - {source: hook, target: /b, mode: "500"}
+      - {source: hook, target: /c}
+configs: {hook: {content: "#!/bin/sh"}}
+"""
+    outcome = imported(text)
+    files = members(outcome)["web"]["inline-file"]
+    assert [each.get("executable") for each in files] == [True, True, None]
+    assert re.findall(r"may read (/\w), despite its `mode`", outcome.out) == ["/b"]
