@@ -56,7 +56,8 @@ class Report:
         self._notes.setdefault(text, {})[service] = None
 
     def ask(self, text: str, service: str = "") -> None:
-        """A note that needs a decision of the user."""
+        """A note that needs a decision of the user. Only these appear at each release, so this is
+        also for ignored keys on which safety or a correct result may depend."""
         self._decisions.add(text)
         self.note(text, service)
 

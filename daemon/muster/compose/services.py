@@ -412,6 +412,9 @@ class Service:
             self.needs[name] = fields["condition"]
             if not values.flag(fields.get("required", "true")):
                 self.optional_needs.append(name)
+            if values.flag(fields.get("restart", "false")):
+                what = f"`restart` is ignored: it keeps running when a release replaces {name}"
+                self._report.ask(f"`depends_on`: {what}", self.name)
 
     def _links(self, value: Any) -> None:
         for link in values.texts(value):

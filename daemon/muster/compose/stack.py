@@ -184,10 +184,11 @@ def _check_networks(services: list[Service], project: Project, report: Report) -
                     raise UsageError("the network of a group is a bridge")
                 for key in [key for key in ignored if values.is_set(given.get(key))]:
                     what = "the group has a plain IPv4 network, with access to the outside"
-                    report.note(f"`networks`: `{key}` of {name} is ignored: {what}")
+                    notify = report.ask if key == "internal" else report.note
+                    notify(f"`networks`: `{key}` of {name} is ignored: {what}")
     used = sorted({name for service in services for name in service.networks})
     if len(used) > 1:
-        report.note(f"`networks`: {', '.join(used)} are one now: each member reaches all others")
+        report.ask(f"`networks`: {', '.join(used)} are one now: each member reaches all others")
 
 
 def _set_aliases(services: list[Service], report: Report) -> None:

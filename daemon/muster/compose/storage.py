@@ -74,10 +74,19 @@ class Storage:
                         service.table.setdefault("tmpfs", []).append(below)
             if "tmpfs" in service.table:
                 service.table["tmpfs"] = list(map(_starting_empty, service.table["tmpfs"]))
+            self._warn_of_old_code(service)
             has_data = any("ro" not in mount.options for mount in service.mounts)
             if DATABASE.fullmatch(service.table["image"]) and not has_data:
                 reason = "this database has no volume, so each restart loses its data: add one"
                 self._report.ask(reason, service.name)
+
+    def _warn_of_old_code(self, service: Service) -> None:
+        """A file for development protects /app/node_modules with an anonymous volume. Under
+        Compose, `down` renews that."""
+        for mount in service.mounts if service.build else ():
+            if mount.kind == "volume" and not mount.source:
+                what = f"{mount.target} keeps the files of its first image, and hides newer ones"
+                self._report.ask(f"`volumes`: {what}: if it holds code, drop it", service.name)
 
     def _stays(self, mount: Mount) -> bool:
         is_elsewhere = not is_in(mount.source, self._project.directory)

@@ -334,3 +334,23 @@ def test_a_machine_without_a_pushed_image_changes_settings_but_not_in_a_dry_run(
     assert "keeps its deployed image" in project.apply(text, "--yes")
     [db] = project.stored().task.members
     assert (db.environment, db.container) == ({"A": "1"}, before.members[0].container)
+
+
+@pytest.mark.parametrize(
+    ("keys", "networks", "warning"),
+    [
+        ("networks: [a]", "{a: {internal: true}}", "`internal` of a is ignored"),
+        ("networks: [a]", "{a: {}}", "a, default are one now"),
+        (
+            "depends_on: {db: {condition: service_started, restart: true}}",
+            "{}",
+            "it keeps running when a release replaces db",
+        ),
+        ("volumes: [/app/modules]", "{}", "/app/modules keeps the files of its first image"),
+    ],
+)
+def test_a_later_release_warns_of_a_key_that_misses_its_purpose(project, keys, networks, warning):
+    """`internal: true` was added to a deployed project, and the command only said "unchanged"."""
+    project.apply("services: {db: {image: db}, web: {build: .}}", "--build", "--yes")
+    text = f"services: {{db: {{image: db}}, web: {{build: ., {keys}}}}}\nnetworks: {networks}"
+    assert warning in project.apply(text, "--yes")
