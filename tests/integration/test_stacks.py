@@ -280,6 +280,28 @@ def test_named_volumes_are_filled_from_the_image_once_and_links_are_refused(host
     assert (outside / "b/log").read_text() == "7\n8\n"
 
 
+def test_a_shared_folder_gets_its_files_and_owner_from_the_member_that_writes(host: Host) -> None:
+    """A web server that only read the uploads came first, and the application could not write."""
+    with tarfile.open(host.podman.archive, "a") as tar:
+        for name, owner in (("served", 101), ("uploads", 999)):
+            entry = tarfile.TarInfo(name)
+            entry.type, entry.uid, entry.mode = tarfile.DIRTYPE, owner, 0o755
+            tar.addfile(entry)
+    image = f"{IMAGE}-app"
+    host.podman("import", "--change=USER 999", host.podman.archive, image)
+    reader = Container(image=image, network="none", volumes=("shared:/served:ro",))
+    writer = replace(reader, volumes=("shared:/uploads",))
+    members = (
+        member("web", "true", reader, once=True),
+        member("app", "echo photo >/uploads/new", writer),
+    )
+    data = host.directory / "shop"
+    leader = host.start()
+    leader.order(RunInstance("shop", "0", 7, 1, Task(members=members, data=str(data))))
+    leader.state(7, Phase.ENDED)
+    assert [each.read_text() for each in (data / "shared").iterdir()] == ["photo\n"]
+
+
 SURROUNDINGS = """
 trap 'echo interrupted; exit 0' INT
 busybox hostname

@@ -55,13 +55,14 @@ def prepare_mounts(task: Task, volumes: Sequence[str], *, user: str, below: str)
     return Mounts(tuple(options), anonymous)
 
 
-def named_volumes(member: Task) -> list[tuple[str, str]]:
-    """The folders that a member's image fills, each with its path in the container."""
+def named_volumes(member: Task, *, are_read_only: bool) -> list[tuple[str, str]]:
+    """The read-only or the writable folders that a member's image fills, each with its path in the
+    container."""
     volumes = member.container.volumes if member.container is not None else ()
     return [
         (source, target)
         for source, target, options in map(_split, volumes)
-        if _is_name(source) and "nocopy" not in options
+        if _is_name(source) and "nocopy" not in options and ("ro" in options) == are_read_only
     ]
 
 

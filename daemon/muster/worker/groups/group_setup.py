@@ -1,11 +1,13 @@
 """Makes what the members of a group share: the folders of their volume, a parent and a network.
 
-All folders are filled before the first member starts, and so before the first snapshot.
+All folders are filled before the first member starts, and so before the first snapshot. The members
+that write to a folder come first: the image of one that only reads would give it the wrong owner.
 """
 
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import sys
 from collections.abc import AsyncIterator, Callable
@@ -89,18 +91,20 @@ class GroupSetup:
         for directory in group.volume if commands else ():
             account = self._commands.accounts.find(commands[0].user)
             await _in_thread(directory, partial(_give, Path(below + directory), account))
-        for name, member in zip(group.member_names, group.members, strict=True):
+        members = zip(group.member_names, group.members, strict=True)
+        for are_read_only, (name, member) in itertools.product((False, True), members):
             try:
-                await self._fill(run, member, Path(below + group.data), section)
+                await self._fill(run, member, section, are_read_only=are_read_only)
             except CannotStart as error:
                 raise CannotStart(f"{name}: {error}") from error
 
     async def _fill(
-        self, run: RunInstance, member: Task, directory: Path, section: WorkerSection
+        self, run: RunInstance, member: Task, section: WorkerSection, *, are_read_only: bool
     ) -> None:
         """Fill the empty named volumes of a member from its image. Errors: CannotStart."""
+        directory = Path(self._commands.data_below + run.task.data)
         empty = []
-        for folder, path in named_volumes(member):
+        for folder, path in named_volumes(member, are_read_only=are_read_only):
             is_unused = partial(folders.is_unused, directory, PurePosixPath(folder))
             if await _in_thread(folder, is_unused):
                 empty.append((folder, path))
