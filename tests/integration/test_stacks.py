@@ -190,6 +190,17 @@ def test_members_find_each_other_and_leave_nothing_behind(host: Host, scope: Pat
     wait_for(lambda: not host.leftovers(scope), WAIT_TIMEOUT_S, "all is removed")
 
 
+def test_a_member_reaches_its_own_published_port(host: Host) -> None:
+    """A site that called its own public address hung, on a host with `br_netfilter`."""
+    text = "busybox httpd -p 80 -h /bin; "
+    text += "busybox wget -qO /dev/null http://host.containers.internal:8080/busybox && echo found"
+    members = (member("app", text, Container(image=IMAGE, publish=("8080:80",))),)
+    leader = host.start()
+    leader.order(RunInstance("shop", "0", 7, 1, Task(members=members, has_network=True)))
+    leader.state(7, Phase.ENDED)
+    host.worker.wrote("shop", "app: found")
+
+
 def test_a_dead_worker_leaves_no_network(host: Host, scope: Path) -> None:
     container = Container(image=IMAGE, publish=("8080:80",))
     script = ConfigFile(path="/up", content=b"#!/bin/sh\necho up", is_executable=True)

@@ -25,9 +25,9 @@ import trio
 from muster.base.logs import Logger
 from muster.base.netfilter.ruleset import Ruleset, run
 from muster.base.world import Clock
-from muster.worker.containers.bridge_macs import interface_index, pin_mac
+from muster.worker.containers.bridge_macs import allow_hairpin, interface_index, pin_mac
 from muster.worker.containers.podman import Podman, last_line
-from muster.worker.firewall_rules import Attachment
+from muster.worker.firewall_rules import BRIDGE_PREFIXES, Attachment
 from muster.worker.host.firewall import POLL_INTERVAL_S, Firewall
 from muster.worker.instances import PAYLOAD, OrderedInstance
 from muster_protocol.backoff import ExponentialBackoff
@@ -60,6 +60,7 @@ class _Watched(msgspec.Struct):
     """The rules that a reload may restore."""
     attempts: int = 0
     retry_at: float = 0.0
+    has_hairpin: bool = False
 
     def compare(self, ruleset: Ruleset, repairs: int) -> None:
         """Note which rules are there, and which are missing."""
@@ -78,6 +79,7 @@ class _Watched(msgspec.Struct):
         return not all(is_there for _, is_there in _port_rules(self.attachment, ruleset))
 
     def note_reload(self, *, has_succeeded: bool, now: float) -> None:
+        self.has_hairpin = False  # it has a new interface
         if has_succeeded:
             self.tried.update(self.missing)
             if self.attempts >= RELOADS_MAX:
@@ -119,6 +121,7 @@ class PodmanRules:
                 await self._added.wait()
             await self._clock.sleep(POLL_INTERVAL_S)
             await self._pin_macs()
+            await self._allow_hairpins()
             ruleset = await self._firewall.repair()
             due = {name: x for name, x in self._watched.items() if x.ruleset is not ruleset}
             # A retry goes alone, so that one container's error does not concern the others.
@@ -141,6 +144,19 @@ class PodmanRules:
                     await trio.to_thread.run_sync(pin_mac, bridge)
                 except LocalError as error:
                     self._logger.warning("firewall.mac-not-pinned", bridge=bridge, why=str(error))
+
+    async def _allow_hairpins(self) -> None:
+        bridges: dict[str, None] = {}
+        for each in self._watched.values():
+            if each.attachment.published and not each.has_hairpin and _is_running(each.instance):
+                each.has_hairpin = True
+                names = (bridge.name for bridge in each.attachment.bridges)
+                bridges |= dict.fromkeys(x for x in names if x.startswith(BRIDGE_PREFIXES))
+        for bridge in filter(interface_index, bridges):
+            try:
+                await trio.to_thread.run_sync(allow_hairpin, bridge)
+            except LocalError as error:
+                self._logger.warning("firewall.no-hairpin", bridge=bridge, why=str(error))
 
     async def _check(self, containers: Mapping[str, _Watched]) -> None:
         now = self._clock.now()
