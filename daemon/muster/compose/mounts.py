@@ -29,6 +29,8 @@ class Mount(msgspec.Struct, frozen=True):
     written: str = ""
     """The source of a bind mount in a form that is the same on each machine: relative to the
     project's directory, or to ~."""
+    must_exist: bool = False
+    """It has `create_host_path: false`."""
 
 
 class Granted(msgspec.Struct, frozen=True):
@@ -77,6 +79,7 @@ def mount(value: Any, paths: Paths) -> Mount:
         raise UsageError(f"{target!r} is no absolute path in the container")
     if kind == "bind" and not source:
         raise UsageError(f"{target}: a bind mount needs a source")
+    bind = {} if isinstance(value, str) else values.mapping(value.get("bind"))
     return Mount(
         kind,
         paths.absolute(source) if kind == "bind" else source,
@@ -84,6 +87,7 @@ def mount(value: Any, paths: Paths) -> Mount:
         tuple(option for option in options if option not in NO_EFFECT),
         is_of_host=source.startswith("/"),
         written=paths.written(source) if kind == "bind" else "",
+        must_exist=not values.flag(bind.get("create_host_path") or "true"),
     )
 
 

@@ -221,6 +221,8 @@ class Storage:
                 self._report.ask(f"`volumes`: {shown}: {what}", service)
             return path
         if not os.path.exists(source):
+            if mount.must_exist:
+                raise UsageError(f"{shown} does not exist, and `create_host_path` is false")
             what = f"counts as an empty directory: if the old host has it, copy it to {path}"
             self._report.ask(f"`volumes`: {shown} is not here, and {what}", service)
             self.commands[f"mkdir -p {shlex.quote(path)}"] = None

@@ -554,3 +554,13 @@ configs: {hook: {content: "#!/bin/sh"}}
     files = members(outcome)["web"]["inline-file"]
     assert [each.get("executable") for each in files] == [True, True, None]
     assert re.findall(r"may read (/\w), despite its `mode`", outcome.out) == ["/b"]
+
+
+def test_a_missing_source_is_refused_if_it_may_not_be_created(imported: Importer) -> None:
+    """A checkout lacked an ignored directory, and the service ran with an empty one."""
+    mount = "{type: bind, source: ./rules, target: /rules, bind: {create_host_path: false}}"
+    text = f"services: {{web: {{image: web, volumes: [{mount}]}}}}"
+    assert refusals(imported(text)) == [
+        "web: volumes: ./rules does not exist, and `create_host_path` is false"
+    ]
+    assert members(imported(text, files={"rules/one": "1"}))
