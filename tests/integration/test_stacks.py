@@ -201,6 +201,23 @@ def test_a_member_reaches_its_own_published_port(host: Host) -> None:
     host.worker.wrote("shop", "app: found")
 
 
+def test_a_network_that_was_pruned_between_two_members_comes_back(host: Host) -> None:
+    """A nightly `podman system prune` met a group whose only server was restarting."""
+    gate = Container(image=IMAGE, network="none", volumes=(f"{host.directory}:/gate:ro",))
+    members = (
+        member("first", "true", once=True),
+        member("gate", "until [ -e /gate/pruned ]; do sleep 1; done", gate, once=True),
+        member("app", "echo up"),
+    )
+    leader = host.start()
+    leader.order(RunInstance("shop", "0", 7, 1, Task(members=members, has_network=True)))
+    leader.until(lambda _: [name[-4:] for name in host.podman.known()] == ["gate"])
+    assert "muster-shop" in host.podman("network", "prune", "--force")
+    (host.directory / "pruned").touch()
+    leader.state(7, Phase.ENDED)
+    assert "app: up" in host.worker.output("shop")
+
+
 def test_a_dead_worker_leaves_no_network(host: Host, scope: Path) -> None:
     container = Container(image=IMAGE, publish=("8080:80",))
     script = ConfigFile(path="/up", content=b"#!/bin/sh\necho up", is_executable=True)

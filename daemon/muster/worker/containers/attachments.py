@@ -75,7 +75,10 @@ class Attachments:
         run = instance.run
         container = run.task.container
         assert container is not None
-        bridges = [self._networks.bridge_of(run)] if in_group else await self._bridges_of(container)
+        if in_group:
+            bridges = [await self._networks.bridge_for(run)]
+        else:
+            bridges = await self._bridges_of(container)
         routed = [outside for _, outside in container.routed]
         attachment = Attachment(bridges, routed, parsed(container.publish))
         async with contextlib.AsyncExitStack() as stack:

@@ -23,9 +23,11 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
+import msgspec
 import trio
 from msgspec.structs import replace
 
+from muster.worker.containers.bridge_macs import interface_index
 from muster.worker.containers.hosts_file import own_hosts_file
 from muster.worker.containers.lanes import SUFFIXES, Lane, mac_of
 from muster.worker.containers.options import container_name, hostname_of
@@ -66,6 +68,13 @@ class GroupNetwork(NamedTuple):
     lanes: dict[str, tuple[Lane, ...]]
 
 
+class _Created(msgspec.Struct):
+    name: str
+    bridge: Bridge
+    was_joined: bool = False
+    restoring: trio.Lock = msgspec.field(default_factory=trio.Lock)
+
+
 class Networks:
     """The networks of this host's groups."""
 
@@ -76,7 +85,7 @@ class Networks:
         self._node = node
         self._podman = podman
         self._numbers = itertools.count(1)
-        self._bridges: dict[int, Bridge] = {}
+        self._created: dict[int, _Created] = {}
         """By the epoch of their group."""
         self._has_netavark = False
         """Only success is cached: `podman info` is slow, and each group is checked often."""
@@ -107,7 +116,7 @@ class Networks:
         name = container_name(run.name, run.slot, f"{run.epoch}_{next(self._numbers)}")
         try:
             subnet, bridge = await self._create(name, run.name)
-            self._bridges[run.epoch] = Bridge(bridge, (subnet,), has_dns=True)
+            self._created[run.epoch] = _Created(name, Bridge(bridge, (subnet,), has_dns=True))
             group = with_hostnames_as_aliases(run, self._node)
             hosts_file = self._write_hosts_file(_addresses(group, subnet), name, subnet)
             options = member_options(group, name, subnet, hosts_file)
@@ -116,18 +125,39 @@ class Networks:
             async with self._firewall.isolating(bridge):
                 yield GroupNetwork(by_member, lanes)
         finally:
-            self._bridges.pop(run.epoch, None)
+            self._created.pop(run.epoch, None)
             for path in (self._hosts_files / name, *self._hosts_files.glob(f"{name}@*")):
                 path.unlink(missing_ok=True)
             self._podman.nursery.start_soon(self._remove, name, run)
 
-    def bridge_of(self, member: RunInstance) -> Bridge:
-        """The bridge of the running group to which a member belongs."""
-        return self._bridges[member.epoch]
+    async def bridge_for(self, member: RunInstance) -> Bridge:
+        """The bridge of the running group in which a member is about to start. `podman system
+        prune` deletes a network that has no container at that moment, so this creates it again.
+        Errors: CannotStart."""
+        network = self._created[member.epoch]
+        bridge = network.bridge
+        if network.was_joined and not interface_index(bridge.name):
+            async with network.restoring:
+                if (await self._podman.ask("network", "exists", network.name))[0] == 1:
+                    await self._restore(network, member.name)
+        network.was_joined = True
+        return bridge
 
-    async def _create(self, name: str, program: str) -> tuple[ipaddress.IPv4Network, str]:
+    async def _restore(self, network: _Created, program: str) -> None:
+        """Podman 4.3 accepts no name for the bridge, and takes the first free one. The firewall's
+        rules are for the old one. Errors: CannotStart."""
+        _, bridge = await self._create(
+            network.name, program, f"--subnet={network.bridge.subnets[0]}"
+        )
+        if bridge != network.bridge.name:
+            await self._podman.demand("network", "rm", network.name, what="remove its network")
+            raise CannotStart("its network was deleted: restart the group")
+
+    async def _create(
+        self, name: str, program: str, *options: str
+    ) -> tuple[ipaddress.IPv4Network, str]:
         """Returns the network's subnet and bridge. Errors: CannotStart."""
-        create = ("network", "create", f"--label={LABEL}={program}", name)
+        create = ("network", "create", f"--label={LABEL}={program}", *options, name)
         await self._podman.demand(*create, what="create its network")
         inspect = ("network", "inspect", f"--format={INSPECT}", name)
         output = await self._podman.demand(*inspect, what="inspect its network")
