@@ -218,6 +218,17 @@ def test_a_network_that_was_pruned_between_two_members_comes_back(host: Host) ->
     assert "app: up" in host.worker.output("shop")
 
 
+def test_a_host_without_the_source_of_a_mount_refuses_the_group(host: Host) -> None:
+    """It offered itself for a move, and the service then stayed down."""
+    missing = host.directory / "timezone"
+    mounts = (f"{host.directory}/shop/new:/new:ro", "/etc:/host:ro", f"{missing}:/timezone:ro")
+    app = member("app", "true", Container(image=IMAGE, network="none", volumes=mounts))
+    leader = host.start()
+    leader.order(CheckProgram("shop", 1, Task(members=(app,), data=f"{host.directory}/shop")))
+    (fit,) = leader.until(lambda renew: renew.fits).fits
+    assert fit.why_not == f"it lacks {missing}, which a container mounts"
+
+
 def test_a_dead_worker_leaves_no_network(host: Host, scope: Path) -> None:
     container = Container(image=IMAGE, publish=("8080:80",))
     script = ConfigFile(path="/up", content=b"#!/bin/sh\necho up", is_executable=True)

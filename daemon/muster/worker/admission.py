@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
@@ -16,6 +17,7 @@ from muster.base.host_load import if_available
 from muster.base.mounts import mounts
 from muster.base.world import Clock
 from muster.worker.check_commands import CHECK_TIMEOUT_S
+from muster.worker.containers.mounts import host_sources
 from muster.worker.containers.routed_ports import check_destination
 from muster.worker.drivers import Drivers
 from muster.worker.health import RunCommand, try_once
@@ -67,6 +69,8 @@ class Admission(msgspec.Struct, eq=False, kw_only=True):
             while True:
                 section = self.section
                 reason, runs_unit = await self._evaluate(check)
+                if not (reason or check.only_build):
+                    reason = await _why_no_sources(check.task)
                 async with self.reloading:  # the settings may have changed during the check
                     if section is self.section:
                         break
@@ -119,3 +123,11 @@ class Admission(msgspec.Struct, eq=False, kw_only=True):
         mounted = [mount.path for mount in mounts()] if task.mounts else []
         missing = [path for path in task.mounts if path.rstrip("/") not in mounted]
         return f"{missing[0]} is not mounted" if missing else ""
+
+
+async def _why_no_sources(task: Task) -> Reason:
+    """For a whole program, since a member does not know the volume of its group."""
+    for path in host_sources(task):
+        if not await trio.to_thread.run_sync(os.path.exists, path, abandon_on_cancel=True):
+            return Plain(f"it lacks {path}, which a container mounts")
+    return ""

@@ -104,6 +104,18 @@ def prepare_member_mounts(
     return Mounts(tuple(_only_anonymous(anonymous)), anonymous, tuple(resolved))
 
 
+def host_sources(task: Task) -> list[str]:
+    """The paths of the host that a program mounts read-only, and cannot create itself. Podman
+    starts no container without them."""
+    containers = [each.container for each in task.members or (task,)]
+    if None in containers:  # a command or a unit may create any path
+        return []
+    mounts = [_split(volume) for each in containers if each for volume in each.volumes]
+    paths = [(source, "ro" in options) for source, _, options in mounts if source.startswith("/")]
+    written = [*task.volume, *(source for source, is_read_only in paths if not is_read_only)]
+    return [source for source, _ in paths if not _locate(PurePosixPath(source), written)]
+
+
 def is_mounted(task: Task, volumes: Sequence[str], path: str) -> bool:
     """Whether a path of the container is inside a mount. `volumes`: those of the image."""
     assert task.container is not None

@@ -7,7 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from muster.worker.containers.mounts import Mounts, prepare_member_mounts, prepare_mounts
+from muster.worker.containers.mounts import (
+    Mounts,
+    host_sources,
+    prepare_member_mounts,
+    prepare_mounts,
+)
 from muster.worker.instances import CannotStart
 from muster_protocol.programs.records import Container, Task
 
@@ -87,3 +92,10 @@ def test_no_source_of_a_member_is_behind_a_link(data: Path, tmp_path: Path, sour
     with pytest.raises(CannotStart, match="a link or a file is in the place of a folder"):
         of_member(data, f"{source}:/x")
     assert os.listdir(tmp_path / "outside") == ["file"]
+
+
+def test_a_host_needs_only_the_sources_that_the_program_cannot_create():
+    mounts = ("/etc/zone:/a:ro", "/srv/db/x:/b:ro", "/out:/c", "/out/x:/d:ro", "named:/e:ro", "/f")
+    app = Task(container=Container(image="app", volumes=mounts))
+    assert host_sources(Task(members=(app,), data="/srv/db")) == ["/etc/zone"]
+    assert host_sources(Task(members=(Task(command=("mkdir", "/etc/zone")), app))) == []
