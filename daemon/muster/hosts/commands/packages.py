@@ -28,12 +28,14 @@ APT: Final = """
 export DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1
 apt_get() { apt-get -qy -o DPkg::Lock::Timeout=600 -o Dpkg::Options::=--force-confold "$@"; }
 apt_install() { apt_get install --no-install-recommends --no-remove "$@"; }
-apt_update() {
+apt_refresh() {
     # A power cut may have interrupted dpkg. If that only runs, apt waits for its lock below.
     [ -z "$(ls /var/lib/dpkg/updates)" ] || dpkg --configure --pending --force-confold || true
-    # Its lock has no timeout. A source that stays broken matters only if a package is missing.
-    for delay_s in 5 15 0; do apt_get update && break; sleep $delay_s; done
+    # Its lock has no timeout.
+    for delay_s in 5 15 0; do apt_get update "$@" && return; sleep $delay_s; done
+    return 1
 }
+apt_update() { apt_refresh || true; }  # a broken source matters only if a package is missing
 """
 
 INSTALL: Final = f"""{APT}

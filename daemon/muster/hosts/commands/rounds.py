@@ -112,9 +112,11 @@ finish
 """For a daemon that is down, as after a release that does not start. It cannot drain its host."""
 
 FETCH_UPGRADES: Final = f"""{packages.APT}
-apt_update
+apt_refresh --error-on=any
 apt_get upgrade --with-new-pkgs --download-only
 """
+"""Without that option, apt only warns of a source that it cannot reach, and finds no updates."""
+
 LIST_UPGRADES: Final = "apt-get -s upgrade --with-new-pkgs | grep ^Inst || true"
 
 

@@ -60,3 +60,17 @@ def test_an_upload_that_fills_the_disk_is_removed(run, tmp_path):
     code, _, _ = run(script, mkdir="", find="", cat="echo half; exit 1")
     assert code
     assert not list(tmp_path.glob("muster.deb*"))
+
+
+@pytest.mark.parametrize(
+    "update",
+    ["*--error-on=any*) exit 100", "*update*) exit 100"],
+    ids=["unreachable", "expired key"],
+)
+def test_a_broken_apt_source_stops_an_upgrade_but_no_installation(run, update):
+    """With old lists, a host would seem to need no updates."""
+    programs = {"apt-get": f"case $* in {update} ;; esac", "sleep": "", "ls": ""}
+    code, _, calls = run(rounds.FETCH_UPGRADES, **programs)
+    assert code
+    assert "upgrade" not in calls
+    assert run(bind(packages.INSTALL, "curl"), **programs)[0] == 0
