@@ -173,7 +173,8 @@ class Plan:
             entry = self._file.hosts[other]
             endpoint = network.endpoint_of(entry, peer)
             old, old_endpoint = facts.peers.get(entry.address, ("", ""))
-            has_moved = entry.endpoint and endpoint != old_endpoint
+            # WireGuard learns the port that a NAT has chosen, and only that one may work.
+            has_moved = entry.endpoint and _ip_of(endpoint) != _ip_of(old_endpoint)
             if other != name and (not old or old != peer.tunnel_key or has_moved):
                 values = {"key": peer.tunnel_key, "endpoint": endpoint, "address": entry.address}
                 script = bind(network.SET_PEER, old=old, **values)
@@ -281,6 +282,10 @@ class Plan:
                 yield name, f"it has muster {facts.release}, unlike others: muster hosts upgrade"
             elif facts.outdated:
                 yield name, f"{', '.join(facts.outdated)} runs older files: muster hosts upgrade"
+
+
+def _ip_of(endpoint: str) -> str:
+    return endpoint.rpartition(":")[0]
 
 
 def _change(key: str, old: Any, new: Any) -> str:

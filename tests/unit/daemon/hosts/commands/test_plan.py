@@ -107,3 +107,18 @@ def test_hosts_with_one_version_but_different_commits_are_drift():
     first, second = (member(x, version="0.7.0-1", commit=x, members=MEMBERS[:2]) for x in "ab")
     assert len(list(plan_for(first, second).strays())) == 2
     assert not list(plan_for(first, replace(second, commit="a", version="0.7.0-1+deb13")).strays())
+
+
+@pytest.mark.parametrize(
+    ("learned", "is_drift"), [("192.0.2.2:40000", False), ("192.0.2.9:7417", True)]
+)
+def test_a_port_that_a_nat_has_chosen_is_no_drift(learned, is_drift):
+    text = """network = "wireguard"
+    hosts.a = { ssh = "a", address = "10.74.0.1" }
+    hosts.b = { ssh = "b", address = "10.74.0.2", endpoint = "192.0.2.2" }"""
+    facts = {
+        "a": bare("a", peers={"10.74.0.2": ("key", learned)}),
+        "b": bare("b", tunnel_key="key"),
+    }
+    plan = Plan(hosts_file.parse(Path("hosts.toml"), text), facts)
+    assert ("a" in steps_at(plan, Stage.NETWORK)) == is_drift
