@@ -37,6 +37,7 @@ WRITE_FILE: Final = """
 mkdir -p "${path%/*}"
 install -m "$mode" -g muster /dev/stdin "$path.new"
 mv "$path.new" "$path"
+[ -z "$for_api" ] || systemctl try-reload-or-restart muster-api
 """
 
 CONFIGURE: Final = """
@@ -151,7 +152,10 @@ class Plan:
     # --- steps ----------------------------------------------------------------------------------
 
     def steps(self) -> list[Step]:
-        parts = self._software, self._tunnel, self._firewall, self._settings, self._membership
+        parts = (
+            *(self._software, self._tunnel, self._firewall),
+            *(self._files, self._settings, self._membership),
+        )
         return [step for host in self._facts.items() for part in parts for step in part(*host)]
 
     def _software(self, name: str, facts: Facts) -> Iterator[Step]:
@@ -188,12 +192,20 @@ class Plan:
             what = f"let ufw allow: {'; '.join(rules)}"
             yield Step(name, Stage.NETWORK, what, bind(network.ALLOW, *rules))
 
+    def _files(self, name: str, facts: Facts) -> Iterator[Step]:
+        """muster-api reloads when both its certificate and its key have arrived."""
+        files = self._file.files
+        paths = [x for x in files if facts.files[x] != hashlib.sha256(files[x]).hexdigest()]
+        in_use = facts.settings.get("api.certificate"), facts.settings.get("api.key")
+        last_of_api = [path for path in paths if path in in_use][-1:]
+        for path in paths:
+            mode = 750 if files[path].startswith(b"#!") else 640
+            for_api = "yes" if path in last_of_api else ""
+            script = bind(WRITE_FILE, path=path, mode=mode, for_api=for_api)
+            what = f"{'overwrite' if facts.files[path] else 'write'} {path}"
+            yield Step(name, Stage.SETTINGS, what, script, files[path])
+
     def _settings(self, name: str, facts: Facts) -> Iterator[Step]:
-        for path, content in self._file.files.items():
-            if facts.files[path] != hashlib.sha256(content).hexdigest():
-                script = bind(WRITE_FILE, path=path, mode=750 if content[:2] == b"#!" else 640)
-                what = f"{'overwrite' if facts.files[path] else 'write'} {path}"
-                yield Step(name, Stage.SETTINGS, what, script, content)
         if facts.is_before_0_7:
             return
         wanted = self._wanted(name, facts)

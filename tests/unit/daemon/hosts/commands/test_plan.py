@@ -122,3 +122,13 @@ def test_a_port_that_a_nat_has_chosen_is_no_drift(learned, is_drift):
     }
     plan = Plan(hosts_file.parse(Path("hosts.toml"), text), facts)
     assert ("a" in steps_at(plan, Stage.NETWORK)) == is_drift
+
+
+def test_the_api_reloads_once_it_has_a_renewed_certificate_and_its_key():
+    paths = [f"/etc/muster/{name}" for name in ("api.pem", "api.key", "webhook")]
+    file = hosts_file.parse(Path("hosts.toml"), '[hosts.a]\nssh = "a"')
+    settings = {"api.certificate": paths[0], "api.key": paths[1]}
+    facts = member("a", settings=settings, files=dict.fromkeys(paths, "old"))
+    plan = Plan(replace(file, files=dict.fromkeys(paths, b"new")), {"a": facts})
+    reloading = [step.what for step in plan.steps() if "for_api=yes" in step.script]
+    assert reloading == ["overwrite /etc/muster/api.key"]
