@@ -75,8 +75,25 @@ trap finish EXIT
 [ -z "$drains" ] || drain --until-boot
 """
 
+AWAIT_INHIBITORS: Final = """
+login=org.freedesktop.login1
+waited_s=0
+while busctl get-property $login /org/freedesktop/login1 $login.Manager BlockInhibited 2>/dev/null |
+    grep -q shutdown; do
+    if [ $((waited_s += 1)) -gt "$wait_s" ]; then
+        systemd-inhibit --list
+        echo "a program blocks its shutdown: systemd-inhibit --list names it"
+        exit 1
+    fi
+    sleep 1
+done
+"""
+"""apt takes such a lock while it installs. In a script, Debian 12's `systemctl reboot` ignores
+it. `--check-inhibitors` would not wait, and would also refuse because of a user's login."""
+
 REBOOT: Final = f"""{TURN}
 [ -z "$upgrades" ] || apt_get upgrade --with-new-pkgs
+{AWAIT_INHIBITORS}
 may_stop
 systemctl reboot
 trap - EXIT

@@ -49,7 +49,7 @@ def test_a_host_with_a_mistake_in_its_settings_is_not_stopped(run, turn):
     values = {"name": "a", "drains": "yes", "pinned": "wiki", "upgrades": "", "package": ""}
     script = bind(turn, wait_s=0, **values)
     programs = {"dpkg": "", "dpkg-query": "", "systemctl": "", "muster": '[ "$1" != config ]'}
-    code, _, calls = run(script, **programs)
+    code, _, calls = run(script, busctl="", **programs)
     assert code
     assert not re.search("systemctl .*(restart|reboot)", calls)
     assert calls.endswith("muster undrain --timeout 120 -- a\nmuster start wiki\n")
@@ -74,3 +74,16 @@ def test_a_broken_apt_source_stops_an_upgrade_but_no_installation(run, update):
     assert code
     assert "upgrade" not in calls
     assert run(bind(packages.INSTALL, "curl"), **programs)[0] == 0
+
+
+@pytest.mark.parametrize(("wait_s", "reboots"), [(5, True), (1, False)])
+def test_a_reboot_waits_while_a_program_blocks_the_shutdown(run, tmp_path, wait_s, reboots):
+    """The lock ends at the third poll."""
+    polls = f"$(grep -c ^busctl {tmp_path}/calls)"
+    names = "dpkg", "dpkg-query", "systemctl", "muster", "sleep", "systemd-inhibit"
+    programs = dict.fromkeys(names, "") | {"busctl": f"[ {polls} = 3 ] || echo 's \"shutdown\"'"}
+    script = bind(rounds.REBOOT, name="a", drains="yes", pinned="", upgrades="", wait_s=wait_s)
+    code, _, calls = run(script, **programs)
+    assert calls.count("busctl") == (3 if reboots else 2)
+    assert ("systemctl reboot" in calls, code == 0) == (reboots, reboots)
+    assert ("muster undrain" in calls) != reboots
