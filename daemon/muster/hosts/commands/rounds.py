@@ -138,8 +138,8 @@ LIST_UPGRADES: Final = "apt-get -s upgrade --with-new-pkgs | grep ^Inst || true"
 
 
 class Record(msgspec.Struct, frozen=True, kw_only=True):
-    """`baseline`: what served. `pinned`: the programs that each host stops for its turn. `boots`:
-    the boot ids of the hosts that have to reboot."""
+    """`baseline`: what served. `pinned`: the programs that the present turn stops, under its
+    host. `boots`: the boot ids of the hosts that have to reboot. `began`: when it was stored."""
 
     began: float
     baseline: dict[str, int]
@@ -153,7 +153,7 @@ class Round:
     def __init__(self, args: argparse.Namespace, fleet: Fleet, file: HostsFile) -> None:
         self.file = file
         self.record: Record | None = None
-        """That of an interrupted round, until `run`."""
+        """The last one that was stored, at first by an interrupted round."""
         self._fleet = fleet
         self._context = fleet.context
         self._wait_s: float = args.wait
@@ -194,11 +194,10 @@ class Round:
             raise NotDone(reason, "add hosts with: muster hosts setup")
         present = call_with_retry(context, lambda _: serving.levels(context), is_stored=False)
         facts = self._fleet.named(self.file)
-        pinned = _pinned(context)
         return Record(
             began=time.time(),
             baseline={key: int(level.have) for key, level in present.items()},
-            pinned={name: pinned[name] for name in names if name in pinned},
+            pinned={},
             boots={name: facts[name].boot for name in names if reboots},
         )
 
@@ -208,20 +207,37 @@ class Round:
         rows = call_with_retry(context, lambda _: serving.databases(context), is_stored=False)
         return sorted(names, key=[row.primary for row in rows].count)
 
-    def run(self, record: Record, names: list[str], turn: Callable[[str], None]) -> None:
-        if names:
-            self._on_all(bind(RECORD, file=ROUND_FILE), msgspec.json.encode(record))
-        self.record = record
+    def notices(self, names: list[str]) -> list[tuple[str, str]]:
+        return [
+            (host, f"no other host can take {name}, so it is down during this host's turn")
+            for host, programs in _pinned(self._context).items()
+            for name in programs
+            if host in names
+        ]
+
+    def run(
+        self, record: Record, names: list[str], turn: Callable[[str], None], *, drains: bool = True
+    ) -> None:
+        """Users start and stop programs meanwhile, so each turn finds out anew what it stops, and
+        only those are started again."""
         left = list(names)
         while left:
             name, *left = self.in_order(left)
+            pinned = _pinned(self._context).get(name) if drains else None
+            current = self._store(record, {name: pinned} if pinned else {})
             turn(name)
             for other, entry in self.file.hosts.items():
                 if not self._fleet.shells[entry.ssh].is_open:  # this one was its jump host
                     self._fleet.until_back(self.file, other)
-            self._settle(record)
+            self._settle(current)
             self._fleet.report(name, "everything serves again")
         self._on_all(FORGET)
+
+    def _store(self, record: Record, pinned: dict[str, list[str]]) -> Record:
+        """If this is interrupted, the hosts have different records, and the newest one counts."""
+        self.record = msgspec.structs.replace(record, began=time.time(), pinned=pinned)
+        self._on_all(bind(RECORD, file=ROUND_FILE), msgspec.json.encode(self.record))
+        return self.record
 
     def take_turn(self, name: str, script: str, **values: str) -> None:
         """A host that the operator has drained stays so."""
@@ -237,7 +253,9 @@ class Round:
         self._fleet.shells[self.file.hosts[name].ssh].change(bound)
 
     def _settle(self, record: Record) -> None:
-        _start_pinned(self._context, record)
+        if record.pinned:
+            _start_pinned(self._context, record)
+            self._store(record, {})
         serving.until_reached(self._context, record.baseline, wait_s=self._wait_s)
 
     def abandon(self) -> None:
@@ -256,6 +274,7 @@ def _start_pinned(context: Context, record: Record) -> None:
     listed = call_with_retry(context, context.client.programs.list, is_stored=False)
     stopped = {row.name for row in listed.programs if row.program and not row.program.is_wanted}
     for name in (x for names in record.pinned.values() for x in names if x in stopped):
+        context.terminal.note(f"starting {name}, which was stopped for its host's turn")
         call_with_retry(context, context.client.programs.start, name, is_stored=False)
 
 
@@ -268,7 +287,8 @@ def _recorded(fleet: Fleet) -> Record | None:
 def _pinned(context: Context) -> dict[str, list[str]]:
     """The services that no other host can take, by their host."""
     pinned: dict[str, list[str]] = {}
-    for row in serving.services(context.client.programs.list()):
+    programs = context.client.programs
+    for row in serving.services(call_with_retry(context, programs.list, is_stored=False)):
         program = row.program
         assert program is not None
         hosts = {each.node for each in row.copies if each.node}
@@ -278,19 +298,11 @@ def _pinned(context: Context) -> dict[str, list[str]]:
         if program.data is not None:
             is_pinned = not program.data.copies or set(program.on) == hosts
         else:
-            choices = context.client.programs.explain(row.name).choices
+            choices = call_with_retry(context, programs.explain, row.name, is_stored=False).choices
             is_pinned = all(x.why_not and is_refusal(x.reason) for x in choices if x.name != host)
         if is_pinned:
             pinned.setdefault(host, []).append(row.name)
     return pinned
-
-
-def notices_of(record: Record) -> list[tuple[str, str]]:
-    return [
-        (host, f"no other host can take {name}, so it is down during this host's turn")
-        for host, names in record.pinned.items()
-        for name in names
-    ]
 
 
 def _chosen(file: HostsFile, names: list[str]) -> list[str]:
@@ -326,7 +338,8 @@ def reboot(args: argparse.Namespace, fleet: Fleet) -> int:
     record.boots.update(done)
     what = f"drain, {'upgrade its packages, ' if args.apt_upgrade else ''}and reboot"
     skipped = [(name, "an interrupted command has rebooted it") for name in done]
-    fleet.show(((name, what) for name in rolling.in_order(names)), [*skipped, *notices_of(record)])
+    notices = [*skipped, *rolling.notices(names)]
+    fleet.show(((name, what) for name in rolling.in_order(names)), notices)
     if names and not fleet.is_confirmed():
         return Exit.FAILED
 
@@ -354,12 +367,13 @@ def upgrade(args: argparse.Namespace, fleet: Fleet) -> int:
     facts = fleet.named(file)
     shells = {name: fleet.shells[entry.ssh] for name, entry in file.hosts.items()}
     sources = {name: supply.choose(shells[name], facts[name]) for name in facts}
+    rolling.prepare(list(facts))  # it refuses a cluster that is too small
     fleet.show(
         (
             (name, f"drain, and replace {facts[name].version} by {sources[name]}")
             for name in rolling.in_order(list(facts))
         ),
-        [*((name, DOWN) for name in down), *notices_of(rolling.prepare(list(facts)))],
+        [*((name, DOWN) for name in down), *rolling.notices(list(facts))],
     )
     if not fleet.is_confirmed():
         return Exit.FAILED
@@ -388,7 +402,7 @@ def upgrade(args: argparse.Namespace, fleet: Fleet) -> int:
         rolling.take_turn(name, RESTART_DAEMON, package=new.pop(name))
 
     if early := [name for name in names if name in new and facts[name].is_before_0_7]:
-        rolling.run(msgspec.structs.replace(rolling.prepare(early), pinned={}), early, install)
+        rolling.run(rolling.prepare(early), early, install, drains=False)
     restart(rolling, fleet, names, new)
     fleet.conclude(f"upgraded: {', '.join(names) or 'all hosts have this package already'}")
     return Exit.OK

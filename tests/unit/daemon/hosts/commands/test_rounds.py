@@ -43,3 +43,28 @@ def test_a_repeated_setup_restarts_no_host_until_all_serves_as_before(fleet, mon
     monkeypatch.setattr(rounds, "restart", lambda *_: events.append("restart"))
     Setup(ARGS, fleet, FILE).carry_out()
     assert events == [{"standbys": 2}, "restart"]
+
+
+@pytest.fixture
+def rolling(fleet, monkeypatch):
+    """A new round, which waits for nothing."""
+    monkeypatch.setattr(serving, "until_reached", lambda *_, **__: None)
+    monkeypatch.setattr(rounds.Round, "in_order", lambda _, names: names)
+    fleet.facts = {}
+    return rounds.Round(ARGS, fleet, FILE)
+
+
+def test_a_round_starts_only_the_programs_that_the_last_turn_has_stopped(
+    fleet, rolling, monkeypatch
+):
+    """A user stops `wiki` again after its host's turn, and `mail` before that of its host."""
+    pinned = {"a": ["wiki"], "b": ["mail"]}
+    monkeypatch.setattr(rounds, "_pinned", lambda _: pinned)
+    programs = fleet.context.client.programs
+    programs.list.return_value.programs += [
+        Namespace(name="mail", program=Namespace(is_wanted=False))
+    ]
+    record = rounds.Record(began=0.0, baseline={}, pinned=dict(pinned), boots={})
+    rolling.run(record, ["a", "b"], lambda _: pinned.clear())
+    programs.start.assert_called_once_with("wiki")
+    assert not rolling.record.pinned
