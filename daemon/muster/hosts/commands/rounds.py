@@ -219,11 +219,17 @@ class Round:
         self, record: Record, names: list[str], turn: Callable[[str], None], *, drains: bool = True
     ) -> None:
         """Users start and stop programs meanwhile, so each turn finds out anew what it stops, and
-        only those are started again."""
+        only those are started again.
+
+        A drain waits for running jobs. But a host that the operator has drained gets none, and
+        pinned programs, which the jobs may need, stop before it.
+        """
         left = list(names)
         while left:
             name, *left = self.in_order(left)
             pinned = _pinned(self._context).get(name) if drains else None
+            if drains and (pinned or not record.baseline.get(serving.worker_of(name))):
+                serving.until_jobs_end(self._context, name, wait_s=self._wait_s)
             current = self._store(record, {name: pinned} if pinned else {})
             turn(name)
             for other, entry in self.file.hosts.items():

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from muster.client.errors import NotQuorate, TimedOut, Unreachable, Unsupported
 from muster.scheduler.commands.volume_status import current_replicas, data_of
-from muster.scheduler.commands.waiting import NotDone
+from muster.scheduler.commands.waiting import NotDone, call_with_retry, instances_of
 from muster_protocol.programs.conditions import serves
 from muster_protocol.units import short_duration
 
@@ -157,3 +157,28 @@ def until_reached(
             how = "muster status says why. Fix that, or stop the program, and repeat this command"
             raise NotDone(f"still missing after {short_duration(wait_s)}: {lacks}", how)
         time.sleep(POLL_INTERVAL_S)  # no watch covers all of these
+
+
+def until_jobs_end(context: Context, host: str, *, wait_s: float) -> None:
+    """Wait for the runs that a host has now. Later ones might never leave a gap.
+
+    Errors: NotDone after `wait_s`; as `Client.call`.
+    """
+
+    def runs() -> set[tuple[str, int]]:
+        listed = call_with_retry(context, context.client.programs.list, is_stored=False)
+        here = instances_of(listed, host)
+        return {(row.name, x.epoch) for row, x in here if row.program and row.program.task.once}
+
+    def names() -> str:
+        return ", ".join(sorted({name for name, _ in left}))
+
+    deadline = time.monotonic() + wait_s
+    if left := runs():
+        context.terminal.note(f"waiting for the end of {names()} on {host}")
+    while left:
+        if time.monotonic() >= deadline:
+            what = f"still running on {host} after {short_duration(wait_s)}: {names()}"
+            raise NotDone(what, "repeat this command later, or with a longer --wait")
+        time.sleep(POLL_INTERVAL_S)
+        left &= runs()

@@ -60,6 +60,7 @@ def test_a_round_starts_only_the_programs_that_the_last_turn_has_stopped(
     """A user stops `wiki` again after its host's turn, and `mail` before that of its host."""
     pinned = {"a": ["wiki"], "b": ["mail"]}
     monkeypatch.setattr(rounds, "_pinned", lambda _: pinned)
+    monkeypatch.setattr(serving, "until_jobs_end", lambda *_, **__: None)
     programs = fleet.context.client.programs
     programs.list.return_value.programs += [
         Namespace(name="mail", program=Namespace(is_wanted=False))
@@ -68,3 +69,27 @@ def test_a_round_starts_only_the_programs_that_the_last_turn_has_stopped(
     rolling.run(record, ["a", "b"], lambda _: pinned.clear())
     programs.start.assert_called_once_with("wiki")
     assert not rolling.record.pinned
+
+
+@pytest.mark.parametrize(
+    ("baseline", "pinned"),
+    [({"the worker of a": 0}, {}), ({"the worker of a": 1}, {"a": ["wiki"]})],
+    ids=["the operator has drained the host", "the job may need a pinned program"],
+)
+def test_a_turn_begins_after_the_running_jobs(fleet, rolling, monkeypatch, baseline, pinned):
+    """The next run of `backup` follows at once, and is left to the drain."""
+    epochs = [1, 1, 1, 2]
+    job = Namespace(is_wanted=True, task=Namespace(once=True))
+
+    def listed():
+        run = Namespace(node="a", epoch=epochs.pop(0) if epochs else 2)
+        return Namespace(programs=[Namespace(name="backup", program=job, copies=[run])])
+
+    fleet.context.client.programs.list = listed
+    monkeypatch.setattr(serving, "call_with_retry", rounds.call_with_retry)
+    monkeypatch.setattr(serving, "time", Namespace(monotonic=lambda: 0, sleep=lambda _: None))
+    monkeypatch.setattr(rounds, "_pinned", lambda _: pinned)
+    record = rounds.Record(began=0.0, baseline=baseline, pinned={}, boots={})
+    at_turn = []
+    rolling.run(record, ["a"], lambda _: at_turn.append(list(epochs)))
+    assert at_turn == [[]]
