@@ -332,14 +332,13 @@ def reboot(args: argparse.Namespace, fleet: Fleet) -> int:
     shells = {name: fleet.shells[file.hosts[name].ssh] for name in names}
     facts = fleet.named(file)
     earlier = rolling.record.boots if rolling.record else {}
-    done = {
-        name: boot for name, boot in earlier.items() if name in names and boot != facts[name].boot
-    }
-    names = [name for name in names if name not in done]
     if args.apt_upgrade:
         fleet.each(names, lambda name: shells[name].change(FETCH_UPGRADES))
-    if args.if_needed:
-        names = [x for x in names if _needs_reboot(shells[x], facts[x], upgrades=args.apt_upgrade)]
+    needing = [x for x in names if _needs_reboot(shells[x], facts[x], upgrades=args.apt_upgrade)]
+    # The interrupted command may have had no --apt-upgrade, or updates may have come since.
+    booted = (x for x in names if x in earlier and earlier[x] != facts[x].boot)
+    done = {name: earlier[name] for name in booted if name not in needing}
+    names = needing if args.if_needed else [name for name in names if name not in done]
     record = rolling.prepare(names, reboots=True)
     record.boots.update(done)
     what = f"drain, {'upgrade its packages, ' if args.apt_upgrade else ''}and reboot"

@@ -93,3 +93,18 @@ def test_a_turn_begins_after_the_running_jobs(fleet, rolling, monkeypatch, basel
     at_turn = []
     rolling.run(record, ["a"], lambda _: at_turn.append(list(epochs)))
     assert at_turn == [[]]
+
+
+@pytest.mark.parametrize(("updates", "turns"), [("", []), ("Inst openssl", ["a"])])
+def test_a_host_that_an_interrupted_round_has_rebooted_still_gets_its_updates(
+    monkeypatch, updates, turns
+):
+    rolling, fleet = MagicMock(), MagicMock()
+    rolling.connect.return_value = []
+    rolling.record.boots = {"a": "first"}
+    fleet.named.return_value = {"a": Facts(hostname="a", boot="second")}
+    fleet.shells["a"].run.return_value = updates
+    monkeypatch.setattr(rounds, "Round", lambda *_: rolling)
+    monkeypatch.setattr(hosts_file, "read", lambda _: FILE)
+    rounds.reboot(Namespace(file="", names=[], apt_upgrade=True, if_needed=False), fleet)
+    assert rolling.run.call_args.args[1] == turns
