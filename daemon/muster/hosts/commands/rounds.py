@@ -134,7 +134,8 @@ apt_get upgrade --with-new-pkgs --download-only
 """
 """Without that option, apt only warns of a source that it cannot reach, and finds no updates."""
 
-LIST_UPGRADES: Final = "apt-get -s upgrade --with-new-pkgs | grep ^Inst || true"
+LIST_UPGRADES: Final = "apt-get -s upgrade --with-new-pkgs | grep -e ^Inst -e ^Conf || true"
+"""A failed upgrade leaves packages that only have to be configured."""
 
 
 class Record(msgspec.Struct, frozen=True, kw_only=True):

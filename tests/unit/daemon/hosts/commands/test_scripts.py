@@ -87,3 +87,9 @@ def test_a_reboot_waits_while_a_program_blocks_the_shutdown(run, tmp_path, wait_
     assert calls.count("busctl") == (3 if reboots else 2)
     assert ("systemctl reboot" in calls, code == 0) == (reboots, reboots)
     assert ("muster undrain" in calls) != reboots
+
+
+@pytest.mark.parametrize(("line", "is_needed"), [("Conf grub-pc", True), ("0 upgraded", False)])
+def test_a_package_whose_upgrade_has_failed_is_a_pending_update(run, line, is_needed):
+    _, output, _ = run(rounds.LIST_UPGRADES, **{"apt-get": f"echo {line}"})
+    assert bool(output) == is_needed
