@@ -17,8 +17,8 @@ TUNNEL_NETWORK: Final = ipaddress.ip_network("10.74.0.0/24")
 TUNNEL_PORT: Final = 7417
 """A host may have a WireGuard of its own on the usual port."""
 
-BRIDGES: Final = ("docker", "br-", "podman", "cni-podman", "virbr", "lxcbr", "lxdbr")
-"""These lead only to a host's own containers and machines."""
+BRIDGES: Final = re.compile(r"docker|br-[0-9a-f]{12}$|(cni-)?podman|virbr|lxcbr|lxdbr")
+"""These lead only to a host's own containers and machines. A `br-lan` is not one of Docker's."""
 
 WEB_PORTS: Final = ("80/tcp", "443/tcp")
 
@@ -77,7 +77,7 @@ def address_edits(file: HostsFile, facts: Mapping[str, Facts]) -> Edits:
 def _usable(name: str, facts: Mapping[str, Facts]) -> list[Interface]:
     """A floating address has the longest prefix, so it comes last."""
     counts = collections.Counter(x.ip for each in facts.values() for _, x in each.interfaces)
-    own = [x for device, x in facts[name].interfaces if not device.startswith(BRIDGES)]
+    own = [x for device, x in facts[name].interfaces if not BRIDGES.match(device)]
     return sorted((x for x in own if counts[x.ip] == 1), key=lambda x: x.network.prefixlen)
 
 

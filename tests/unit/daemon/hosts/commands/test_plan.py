@@ -132,3 +132,10 @@ def test_the_api_reloads_once_it_has_a_renewed_certificate_and_its_key():
     plan = Plan(replace(file, files=dict.fromkeys(paths, b"new")), {"a": facts})
     reloading = [step.what for step in plan.steps() if "for_api=yes" in step.script]
     assert reloading == ["overwrite /etc/muster/api.key"]
+
+
+def test_a_bridge_to_the_lan_is_chosen_and_one_of_docker_is_not():
+    bridges = ("br-0123456789ab", "172.18.0.1/16"), ("br-lan", "192.168.5.1/24")
+    host = bare("a", *bridges)
+    settings = steps_at(plan_for(replace(host, interfaces=host.interfaces[1:])), Stage.SETTINGS)
+    assert 'node.advertise = "192.168.5.1"' in settings["a"]
