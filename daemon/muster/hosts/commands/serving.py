@@ -52,18 +52,20 @@ def replicas_of(program: str) -> str:
     return f"replicas of the volume of {program}"
 
 
-def levels(context: Context) -> dict[str, Level]:
-    """Each key names what it counts. Errors: as `Client.call`."""
+def levels(context: Context, *, counts_drained: bool = False) -> dict[str, Level]:
+    """Each key names what it counts. `counts_drained`: a worker need not take programs. Errors: as
+    `Client.call`."""
     client = context.client
     members = [each for each in context.requests.members().members if each.state != "left"]
     listed = client.programs.list()
     hosts = {each.name for each in listed.hosts if not each.is_drained}
+    workers = {each.name for each in listed.hosts} if counts_drained else hosts
     odd = len(members) if len(members) % 2 else len(members) - 1  # two hosts have one voter
     voters = min(client.admin.raft().voters_wanted, odd)
     found = {VOTERS: Level(client.status().voters_reachable, voters, protects=True)}
     for each in members:
         found[daemon_of(each.name)] = Level(each.state == "alive", 1)
-        found[worker_of(each.name)] = Level(each.name in hosts, 1)
+        found[worker_of(each.name)] = Level(each.name in workers, 1)
     found |= _of_programs(listed, hosts)
     found |= _of_volumes(context, listed, hosts)
     for row in databases(context):
@@ -133,9 +135,15 @@ def missing(targets: Mapping[str, int], present: Mapping[str, Level]) -> list[st
 
 
 def until_reached(
-    context: Context, targets: Mapping[str, int], *, wait_s: float, hosts: Collection[str] = ()
+    context: Context,
+    targets: Mapping[str, int],
+    *,
+    wait_s: float,
+    hosts: Collection[str] = (),
+    counts_drained: bool = False,
 ) -> None:
-    """`hosts`: new ones, of which the cluster may not have heard yet.
+    """`hosts`: new ones, of which the cluster may not have heard yet. `counts_drained`: as for
+    `levels`.
 
     Errors: NotDone if nothing more serves for `wait_s`; as `Client.call`.
     """
@@ -145,7 +153,8 @@ def until_reached(
     steady = 0
     while steady < STEADY_POLLS:
         try:
-            lacks = ", ".join(missing(targets, unknown | levels(context)))
+            present = unknown | levels(context, counts_drained=counts_drained)
+            lacks = ", ".join(missing(targets, present))
         except (NotQuorate, TimedOut, Unreachable) as error:
             lacks = f"the cluster ({error})"
         steady = 0 if lacks else steady + 1

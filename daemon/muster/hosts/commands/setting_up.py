@@ -154,14 +154,23 @@ class Setup:
         secret = sponsor.run("cat /etc/muster/secret").encode()
         self._take_all(step._replace(data=secret) for step in steps)
 
-    def until_working(self, names: Collection[str]) -> None:
-        """Wait until these hosts take programs, and the voters are complete."""
+    def until_working(self, names: Collection[str], *, counts_drained: bool = False) -> None:
+        """Wait until these hosts take programs, and the voters are complete. A witness has no
+        worker. `counts_drained`: the operator may keep them drained."""
         fleet = self._fleet
         fleet.use_cluster(self.file, self.plan.sponsors)
-        targets = {serving.worker_of(name): 1 for name in names}
+        facts = fleet.named(self.file)
+        workers = (name for name in names if not facts[name].settings.get("cluster.witness"))
+        targets = {serving.worker_of(name): 1 for name in workers}
         if all(each.is_alive for each in self.plan.members):
             targets[serving.VOTERS] = serving.ALL
-        serving.until_reached(fleet.context, targets, wait_s=self._args.wait, hosts=names)
+        serving.until_reached(
+            fleet.context,
+            targets,
+            wait_s=self._args.wait,
+            hosts=names,
+            counts_drained=counts_drained,
+        )
 
     def log_in(self) -> None:
         """A login with a token stays, because the token would be lost."""
@@ -220,7 +229,7 @@ def setup(args: argparse.Namespace, fleet: Fleet) -> int:
     starting = [x.host for x in plan.steps() if x.stage in (Stage.INIT, Stage.JOIN, Stage.SERVICES)]
     setting_up.carry_out()
     joining = [name for name in setting_up.file.hosts if name not in plan.sponsors]
-    setting_up.until_working({*starting, *joining})
+    setting_up.until_working({*starting, *joining}, counts_drained=True)
     setting_up.log_in()
     hosts = ", ".join(setting_up.file.hosts)
     fleet.conclude(f"{hosts}: set up as {file.path} says. You are logged in: try muster status")

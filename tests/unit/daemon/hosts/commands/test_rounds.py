@@ -108,3 +108,18 @@ def test_a_host_that_an_interrupted_round_has_rebooted_still_gets_its_updates(
     monkeypatch.setattr(hosts_file, "read", lambda _: FILE)
     rounds.reboot(Namespace(file="", names=[], apt_upgrade=True, if_needed=False), fleet)
     assert rolling.run.call_args.args[1] == turns
+
+
+@pytest.mark.parametrize("is_witness", [False, True], ids=["drained", "witness"])
+def test_a_setup_does_not_wait_for_a_host_that_should_take_no_programs(monkeypatch, is_witness):
+    """It has started the services of `a` again."""
+    fleet = MagicMock()
+    fleet.named.return_value = {"a": Facts(hostname="a", settings={"cluster.witness": is_witness})}
+    fleet.context.requests.members().members = [Namespace(name="a", state="alive")]
+    client = fleet.context.client
+    client.programs.list().hosts = [] if is_witness else [Namespace(name="a", is_drained=True)]
+    client.admin.raft().voters_wanted = client.status().voters_reachable = 1
+    monkeypatch.setattr(serving, "data_of", lambda *_: [])
+    monkeypatch.setattr(serving, "POLL_INTERVAL_S", 0)
+    Setup(Namespace(wait=0, package=None), fleet, FILE).until_working(["a"], counts_drained=True)
+    fleet.context.terminal.note.assert_not_called()
