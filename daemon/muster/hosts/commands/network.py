@@ -24,6 +24,10 @@ WEB_PORTS: Final = ("80/tcp", "443/tcp")
 
 START_TUNNEL: Final = f"""
 file=/etc/wireguard/{TUNNEL}.conf
+if [ "$is_new" ] && [ -e $file ]; then  # from an earlier membership, with its address and peers
+    systemctl stop wg-quick@{TUNNEL}
+    mv $file $file.old
+fi
 if [ ! -e $file ]; then
     mkdir -p -m 700 /etc/wireguard
     key=$(wg genkey)

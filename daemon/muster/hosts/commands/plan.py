@@ -169,9 +169,11 @@ class Plan:
     def _tunnel(self, name: str, facts: Facts) -> Iterator[Step]:
         if self._file.network != WIREGUARD:
             return
-        if f"wg-quick@{TUNNEL}" not in facts.running:
-            address = f"{self._file.hosts[name].address}/{network.TUNNEL_NETWORK.prefixlen}"
-            script = bind(network.START_TUNNEL, address=address)
+        address = f"{self._file.hosts[name].address}/{network.TUNNEL_NETWORK.prefixlen}"
+        has_address = any(str(each) == address for _, each in facts.interfaces)
+        if f"wg-quick@{TUNNEL}" not in facts.running or not (has_address or facts.is_set_up):
+            is_new = "" if facts.is_set_up else "yes"
+            script = bind(network.START_TUNNEL, address=address, is_new=is_new)
             yield Step(name, Stage.TUNNEL, f"start WireGuard as {address}", script)
         for other, peer in self._facts.items():
             entry = self._file.hosts[other]

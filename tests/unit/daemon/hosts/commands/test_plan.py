@@ -139,3 +139,12 @@ def test_a_bridge_to_the_lan_is_chosen_and_one_of_docker_is_not():
     host = bare("a", *bridges)
     settings = steps_at(plan_for(replace(host, interfaces=host.interfaces[1:])), Stage.SETTINGS)
     assert 'node.advertise = "192.168.5.1"' in settings["a"]
+
+
+@pytest.mark.parametrize(("had", "starts"), [("10.74.0.4/24", 1), ("10.74.0.1/24", 0)])
+def test_a_purged_host_does_not_keep_its_former_address_in_the_tunnel(had, starts):
+    host = bare("a", ("wg-muster", had), running=("wg-quick@wg-muster",))
+    plan = plan_for(host, top='network = "wireguard"')
+    scripts = [step.script for step in plan.steps() if step.stage is Stage.TUNNEL]
+    assert len(scripts) == starts
+    assert all("address=10.74.0.1/24\nis_new=yes" in each for each in scripts)
