@@ -150,6 +150,15 @@ def member_rule(address: str) -> str:
     return f"from {address}"
 
 
+def admitted(facts: Facts) -> Iterator[tuple[str, str]]:
+    """The members' addresses in WireGuard and ufw, each with the command that removes it."""
+    for address, (key, _) in facts.peers.items():
+        yield address, f"wg set {TUNNEL} peer {key} remove && wg-quick save {TUNNEL}"
+    for rule in facts.ufw_rules or ():
+        if found := re.fullmatch(r"ufw allow from (\S+) comment 'muster'", rule):
+            yield found[1], f"ufw delete allow {member_rule(found[1])}"
+
+
 def has_rule(rule: str, added: Collection[str]) -> bool:
     """Whether ufw has a rule for these packets. A new one would replace even a denial."""
     rules = (re.sub(r" log(-all)?\b| comment .*", "", line) for line in added)

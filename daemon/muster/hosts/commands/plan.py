@@ -284,6 +284,14 @@ class Plan:
             if facts.is_before_0_7:
                 yield name, "its settings stay as they are until `muster hosts upgrade`"
 
+    def leftovers(self) -> Iterator[tuple[str, str]]:
+        """Notices of the access that a host keeps after it was deleted from the file."""
+        known = {entry.address for entry in self._file.hosts.values()}
+        for name, facts in self._facts.items():
+            for address, how in network.admitted(facts):
+                if address not in known:
+                    yield name, f"it admits {address}, which is not in {self._file.path}: {how}"
+
     def strays(self) -> Iterator[tuple[str, str]]:
         """The drift that no step corrects."""
         for each in self.members:

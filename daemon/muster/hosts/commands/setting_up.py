@@ -223,7 +223,7 @@ def setup(args: argparse.Namespace, fleet: Fleet) -> int:
         fleet.context.terminal.note(
             "all hosts have muster: only `muster hosts upgrade` replaces it"
         )
-    fleet.show(steps, [*plan.notices(), *plan.strays()])
+    fleet.show(steps, [*plan.notices(), *plan.leftovers(), *plan.strays()])
     if steps and not fleet.is_confirmed():
         return Exit.FAILED
     starting = [x.host for x in plan.steps() if x.stage in (Stage.INIT, Stage.JOIN, Stage.SERVICES)]
@@ -247,7 +247,7 @@ def check(args: argparse.Namespace, fleet: Fleet) -> int:
     plan.check()
     drift = [(name, str(away[x.ssh])) for name, x in file.hosts.items() if x.ssh in away]
     drift += [*((step.host, step.what) for step in plan.steps()), *plan.strays()]
-    fleet.show(drift, plan.notices())
+    fleet.show(drift, [*plan.notices(), *plan.leftovers()])
     if not drift:
         fleet.conclude(f"all hosts are as {file.path} says")
     elif away:

@@ -148,3 +148,13 @@ def test_a_purged_host_does_not_keep_its_former_address_in_the_tunnel(had, start
     scripts = [step.script for step in plan.steps() if step.stage is Stage.TUNNEL]
     assert len(scripts) == starts
     assert all("address=10.74.0.1/24\nis_new=yes" in each for each in scripts)
+
+
+def test_the_access_that_a_removed_host_keeps_is_named():
+    rules = [f"ufw allow from 10.0.0.{at} comment 'muster'" for at in (2, 3)]
+    first = bare("a", ufw_rules=(*rules, "ufw allow from 10.0.0.9"), peers={"10.74.0.3": ("k", "")})
+    commands = [what.rpartition(": ")[2] for _, what in plan_for(first, bare("b")).leftovers()]
+    assert commands == [
+        "wg set wg-muster peer k remove && wg-quick save wg-muster",
+        "ufw delete allow from 10.0.0.3",
+    ]
