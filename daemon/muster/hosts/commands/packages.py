@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 from muster.hosts import source
 from muster.hosts.commands.facts import Facts
-from muster.hosts.commands.shell import Shell, bind
+from muster.hosts.commands.shell import STEP_ENVIRONMENT, Shell, bind
 from muster.scheduler.commands.waiting import NotDone
 from muster.version import __version__
 from muster_protocol.errors import UsageError
@@ -84,7 +84,7 @@ if [ "$offered" ]; then
 else
     apt_install --no-upgrade make gcc libc6-dev python3-venv
     systemd-run --quiet --collect --service-type=oneshot --nice=10 \\
-        -p DynamicUser=yes -p PrivateTmp=yes -p EnvironmentFile=-/etc/environment \\
+        -p DynamicUser=yes -p PrivateTmp=yes -p EnvironmentFile=-{STEP_ENVIRONMENT} \\
         --setenv=HOME=/var/tmp --setenv=TMPDIR=/var/tmp --setenv=PYTHON=/usr/bin/python3 \\
         --setenv=DPKG_DEB_COMPRESSOR_TYPE=gzip --setenv=DPKG_DEB_COMPRESSOR_LEVEL=1 \\
         -p StandardInput="file:$archive" -p StandardOutput="truncate:$package.part" \\

@@ -55,6 +55,8 @@ COMMAND: Final = (
 )
 
 LOG: Final = "/run/muster-hosts/log"
+STEP_ENVIRONMENT: Final = "/run/muster-hosts/environment"
+"""/etc/environment, for its proxies. PAM allows an `export` in a line, and systemd does not."""
 
 HOLD: Final = """
 if [ "$holder" ]; then
@@ -87,8 +89,9 @@ cat >"$work/input"
 [ "$(wc -c <"$work/input")" = "$size" ]
 printf '%s\\n' "$step" >"$work/step"
 {AWAIT_STEP}
+[ ! -e /etc/environment ] || sed 's/^ *export  *//' /etc/environment >{STEP_ENVIRONMENT}
 systemd-run --quiet --collect --unit=muster-hosts --service-type=oneshot \\
-    --setenv=LC_ALL=C.UTF-8 -p EnvironmentFile=-/etc/environment \\
+    --setenv=LC_ALL=C.UTF-8 -p EnvironmentFile=-{STEP_ENVIRONMENT} \\
     -p StandardInput="file:$work/input" -p StandardOutput=truncate:{LOG} -p StandardError=inherit \\
     sh -eu "$work/step" && exit
 leave_if_stopping

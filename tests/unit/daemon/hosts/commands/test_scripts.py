@@ -7,7 +7,7 @@ import subprocess
 import pytest
 
 from muster.hosts.commands import facts, packages, rounds
-from muster.hosts.commands.shell import bind
+from muster.hosts.commands.shell import STEP, bind
 
 
 @pytest.fixture
@@ -93,3 +93,12 @@ def test_a_reboot_waits_while_a_program_blocks_the_shutdown(run, tmp_path, wait_
 def test_a_package_whose_upgrade_has_failed_is_a_pending_update(run, line, is_needed):
     _, output, _ = run(rounds.LIST_UPGRADES, **{"apt-get": f"echo {line}"})
     assert bool(output) == is_needed
+
+
+def test_a_step_gets_a_proxy_that_the_host_exports(run, tmp_path):
+    (tmp_path / "given").write_text("export http_proxy=http://proxy:3128\nLANG=C\n")
+    script = STEP.replace("/etc/environment", f"{tmp_path}/given")
+    script = bind(script.replace("/run/muster-hosts", str(tmp_path)), step="", size=1)
+    reads = 'for x; do case $x in EnvironmentFile=*) cat "${x#*=-}" ;; esac; done'
+    _, output, _ = run(script, systemctl="", **{"systemd-run": reads})
+    assert output == "http_proxy=http://proxy:3128\nLANG=C\n"
