@@ -163,8 +163,9 @@ def until_reached(
             advanced_at = time.monotonic()
             context.terminal.note(f"waiting for {lacks}")
         if lacks and time.monotonic() - advanced_at > wait_s:
-            how = "muster status says why. Fix that, or stop the program, and repeat this command"
-            raise NotDone(f"still missing after {short_duration(wait_s)}: {lacks}", how)
+            how = "muster status says why. Fix that, stop the program or undrain the host"
+            what = f"still missing after {short_duration(wait_s)}: {lacks}"
+            raise NotDone(what, f"{how}, and repeat this command")
         time.sleep(POLL_INTERVAL_S)  # no watch covers all of these
 
 
