@@ -39,6 +39,7 @@ def test_rules_apply_to_each_request_and_change_without_a_restart(make_cluster, 
     sites.serial("api.test")
     check_paths(sites)
     check_lists(sites)
+    check_logins(sites)
     check_late_body(sites)
     assert "shop.test/admin/db would stay routed" in sites.muster("rm", "shop", code=8)
     more = "--trusted-proxy", f"{PROXY},198.51.100.0/24", "--tcp-balancer", BALANCER
@@ -108,6 +109,14 @@ def check_lists(sites):
         assert site(sites, "/admin", Host=host) in (400, 403, 404)
     assert site(sites, "https://shop.test/admin") == 403
     assert site(sites, "x:admin") in (400, 403)  # newer proxies refuse it as invalid
+
+
+def check_logins(sites):
+    """A site takes a connection for logged in, and the next visitor has no credentials."""
+    for credentials in ("NTLM YWxpY2U=", "Negotiate YWxpY2U=") * 5:
+        own = sites.request("shop.test", path="/user", Authorization=credentials)
+        assert own["user"] == credentials
+        assert sites.request("shop.test", path="/user")["user"] == ""
 
 
 def check_late_body(sites):

@@ -12,7 +12,8 @@ HAProxy would use up its retries without any delay.
 connection closes without a response. It would do so once for each idle connection, so HAProxy
 counts the attempts, and allows two. The second one and all other requests get a new connection,
 which shows that the backend is still there before the first byte is sent. The slot refuses the
-third attempt, so that it counts for the route.
+third attempt, so that it counts for the route. NTLM and Kerberos log a whole connection in, and
+HAProxy takes Caddy for a single client. So a read with such credentials counts as a write.
 
 **Allowed networks** are matched against the decoded path in lower case. Backends differ in what
 else they normalize, such as `//`, `/../`, backslashes and `;parameters`. So an ambiguous path has
@@ -182,7 +183,8 @@ frontend traffic from common
     http-response track-sc2 str(4xx),concat(:,txn.slot) table {times} if {{ status 400:499 }}
     acl closes var(txn.bank),concat(closes),{find} -m found
     http-after-response set-header {close} 1 if closes !{{ status 101 }}
-    use_backend reads%[var(txn.slot)] if is_read !has_body {{ sc_http_req_cnt(0) eq 1 }}
+    acl logs_in req.fhdr(authorization) -i -m beg ntlm nego kerberos
+    use_backend reads%[var(txn.slot)] if is_read !has_body !logs_in {{ sc_http_req_cnt(0) eq 1 }}
     use_backend writes%[var(txn.slot)]
 
 backend {times} from common

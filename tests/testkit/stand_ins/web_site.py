@@ -5,6 +5,7 @@ requests after SIGTERM. `/drop` closes the connection without a response, and `/
 `/invalid` answers with a space in a header's name. `/noted` enters the ledger, whatever its body.
 `/headers` answers with as many headers, and as many bytes of them, as the ingress promises to pass.
 `/status/500/…` answers with that status, `/slow` after 0.3 s, and `/hang` not at all.
+`/user` answers with the last credentials that its connection has had, as with NTLM.
 """
 
 import hashlib
@@ -24,6 +25,7 @@ NODE = os.environ["MUSTER_NODE"]
 
 class Handler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
+    user = ""
 
     def do_GET(self):
         if self.path.startswith("/drop"):
@@ -37,6 +39,10 @@ class Handler(BaseHTTPRequestHandler):
             return
         if self.path.startswith("/slow"):
             time.sleep(0.3)
+        if self.path == "/user":
+            self.user = self.headers.get("Authorization", self.user)
+            self.reply(user=self.user)
+            return
         if self.path == "/invalid":
             self.wfile.write(b"HTTP/1.1 204 OK\r\nCache-Control : no-cache\r\n\r\n")
             return
