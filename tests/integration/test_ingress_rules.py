@@ -41,6 +41,7 @@ def test_rules_apply_to_each_request_and_change_without_a_restart(make_cluster, 
     check_lists(sites)
     check_logins(sites)
     check_late_body(sites)
+    check_missing_type(sites)
     assert "shop.test/admin/db would stay routed" in sites.muster("rm", "shop", code=8)
     more = "--trusted-proxy", f"{PROXY},198.51.100.0/24", "--tcp-balancer", BALANCER
     sites.enable("--internal", "*", "--replace", "--redirect=old.test=example.org/new", *more)
@@ -129,6 +130,15 @@ def check_late_body(sites):
         connection.sendall(b"x")
         assert connection.recv(12) == b"HTTP/1.1 200"
         assert "/noted" in sites.ledger.read_text()
+
+
+def check_missing_type(sites):
+    """The site names no type. A guess would keep a browser from using a style sheet."""
+    for path, expected in (("/", ""), ("/status/200", None)):
+        with contextlib.closing(http.client.HTTPConnection("shop.test")) as connection:
+            connection.sock = sites.connect("shop.test")
+            connection.request("GET", path)
+            assert connection.getresponse().headers["Content-Type"] == expected
 
 
 def check_redirects(sites):

@@ -181,6 +181,11 @@ frontend traffic from common
     http-response track-sc1 \
         date(0,ms),sub(txn.began),map_int({times_file},{slowest}),concat(:,txn.slot) table {times}
     http-response track-sc2 str(4xx),concat(:,txn.slot) table {times} if {{ status 400:499 }}
+    # Caddy would guess a missing type, and could turn an uploaded text into HTML.
+    acl has_type res.hdr(content-type) -m found
+    acl is_empty res.hdr_val(content-length) eq 0
+    acl is_empty status 101 204 304
+    http-response set-header content-type %[str()] if !has_type !is_empty
     acl closes var(txn.bank),concat(closes),{find} -m found
     http-after-response set-header {close} 1 if closes !{{ status 101 }}
     acl logs_in req.fhdr(authorization) -i -m beg ntlm nego kerberos
