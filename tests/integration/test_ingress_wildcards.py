@@ -60,6 +60,8 @@ def test_a_wildcard_serves_one_label_with_a_given_certificate(make_cluster, tmp_
         new = f"https://new.app.test:{HTTPS_PORT}/x?y"
         expected = {
             "a.app.test": "tenants",
+            "my_team.app.test": "tenants",
+            "my_team.app.test/admin": "403",
             "B.App.Test./apix": "tenants",
             "a.app.test/admin": "403",
             "a.app.test/x/../%41dmin": "403",

@@ -159,7 +159,7 @@ frontend traffic from common
     http-request set-var(txn.host) var(txn.bank),concat(wildcard:,req.domain,/),{find} if !is_exact
     http-request set-var(req.path) path
     http-request set-var(req.key) var(txn.host),concat(,req.path,/)
-    acl is_name req.fhdr(host) -m reg '^[A-Za-z0-9.-]+(:[0-9]*)?$'
+    acl is_name req.fhdr(host) -m reg '^[A-Za-z0-9_.-]+(:[0-9]*)?$'
     http-request set-var(txn.slot) var(txn.bank),concat(route:,req.key),{find} if is_name
     acl is_routed var(txn.slot) -m found
     acl is_stopped var(txn.slot) -m str stopped
