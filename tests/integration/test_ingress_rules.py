@@ -38,6 +38,7 @@ def test_rules_apply_to_each_request_and_change_without_a_restart(make_cluster, 
     sites.run("api", 18001, "--route=shop.test/api/:18001", "--route=shop.test/admin/db:18001")
     sites.serial("api.test")
     check_paths(sites)
+    check_escapes(sites)
     check_lists(sites)
     check_logins(sites)
     check_late_body(sites)
@@ -93,6 +94,16 @@ def check_paths(sites):
     expected |= {"/api/a/b": "api", "/api/../private": 400, "/api/%2e%2e%2fprivate": 400}
     assert {path: site(sites, path, BOSS) for path in expected} == expected
     assert sites.request("shop.test", path="/api/a%2Fb//c?d=%20")["path"] == "/api/a%2Fb//c?d=%20"
+
+
+def check_escapes(sites):
+    """Browsers send `|` and `^` as they are, also beside an encoded slash."""
+    sent = {"X-Muster-Path": "/admin"}
+    got = sites.request("shop.test", path="/id|7^/a%2Fb%3Bc?d=|", source=OUTSIDER, **sent)
+    assert got["path"] == "/id%7C7%5E/a%2Fb%3Bc?d=|"
+    assert "x-muster-path" not in got["headers"]
+    assert sites.request("shop.test", source=OUTSIDER, **sent)["path"] == "/"
+    assert site(sites, "/admin%2F|") == site(sites, "/|%2F..%2Fadmin") == 403
 
 
 def check_lists(sites):

@@ -12,7 +12,13 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from muster.ingress.accounts import LETS_ENCRYPT, issuer_name
-from muster.ingress.haproxy_config import CHALLENGE_PATH, CLOSE_HEADER, REQUEST_ID, TRAFFIC_SOCKET
+from muster.ingress.haproxy_config import (
+    CHALLENGE_PATH,
+    CLOSE_HEADER,
+    REQUEST_ID,
+    SENT_PATH,
+    TRAFFIC_SOCKET,
+)
 from muster_protocol.programs.fronts import REQUESTS_TIMEOUT_S
 from muster_protocol.programs.ingress import HEALTH_PATH, Settings
 from muster_protocol.types import Address
@@ -55,6 +61,19 @@ LOG_ENCODER: Final = {
 BODY_GUARD: Final = {"handler": "request_body", "max_size": 2**53}
 """Go reads a request's body once more after its last byte. If a quick response has closed the body
 by then, Go cuts that response short. This wrapper remembers where the body has ended."""
+
+PATH_CHARACTER: Final = r"[\w.~%!$&'()*+,;=:@/\[\]|^-]"
+PATH_GUARD: Final = {
+    "handler": "map",
+    "source": "{http.request.orig_uri}",
+    "destinations": ["{sent_path}"],
+    "mappings": [
+        {"input_regexp": rf"^(/{PATH_CHARACTER}*[|^]{PATH_CHARACTER}*)(\?.*)?$", "outputs": ["$1"]}
+    ],
+    "defaults": [""],
+}
+"""Browsers leave `|` and `^` in a path. Go then decodes the whole path and encodes it anew, which
+turns `%2F` into a slash. Braces must not match, because Caddy could expand them."""
 
 REPLAYED_HEADERS: Final = ("Idempotency-Key", "X-Idempotency-Key")
 """Go repeats even a POST with one of these if a reused connection closes without a response."""
@@ -189,8 +208,9 @@ def _https(settings: Settings) -> Json:
     replayed: list[Json] = [{"header": {name: []}} for name in REPLAYED_HEADERS]
     once = [*WRITES, *replayed]
     routes: list[Json] = [
-        {"match": once, "handle": [BODY_GUARD, _proxy({"enabled": False})], "terminal": True},
-        {"handle": [BODY_GUARD, _proxy({"max_idle_conns_per_host": 256, "idle_timeout": "2m"})]},
+        {"handle": [BODY_GUARD, PATH_GUARD]},
+        {"match": once, "handle": [_proxy({"enabled": False})], "terminal": True},
+        {"handle": [_proxy({"max_idle_conns_per_host": 256, "idle_timeout": "2m"})]},
     ]
     return {**_server(settings, settings.https_port, routes), "tls_connection_policies": [{}]}
 
@@ -201,7 +221,7 @@ def _proxy(keep_alive: Json) -> Json:
         "upstreams": [{"dial": f"unix/{TRAFFIC_SOCKET}"}],
         "trusted_proxies": EVERYBODY,
         "headers": {
-            "request": {"set": {REQUEST_ID: ["{http.request.uuid}"]}},
+            "request": {"set": {REQUEST_ID: ["{http.request.uuid}"], SENT_PATH: ["{sent_path}"]}},
             "response": {
                 "require": {"headers": {CLOSE_HEADER: []}},
                 "set": {"Connection": ["close"]},

@@ -43,6 +43,9 @@ TIMES_MAP: Final = "".join(f":{bound} {bound}\n" for bound in BOUNDS_MS)
 REQUEST_ID: Final = "X-Muster-Request"
 """Caddy sets this header, and backends do not get it."""
 
+SENT_PATH: Final = "X-Muster-Path"
+"""Caddy sets it, too: to the client's own path if Go changes that, and otherwise to nothing."""
+
 CLOSE_HEADER: Final = "X-Muster-Close"
 """In a response, it makes Caddy close the client's connection afterwards."""
 
@@ -143,6 +146,10 @@ frontend names from common
 
 frontend traffic from common
     bind unix@{traffic} mode 600
+    acl is_changed req.fhdr({sent_path}) -m beg /
+    http-request set-path '%[req.fhdr({sent_path}),regsub(\\|,%7C,g),regsub(\\^,%5E,g)]' \
+        if is_changed
+    http-request del-header {sent_path}
 {logs}
     log-format '{log_format}'
     option dontlognull
@@ -349,6 +356,7 @@ def configuration(
         client=CLIENT.format(find=FIND, hops=hops),
         guards=GUARDS.format(find=FIND, plain=PLAIN, refusal=REFUSAL),
         close=CLOSE_HEADER,
+        sent_path=SENT_PATH,
         challenge=CHALLENGE.format(find=FIND, path=CHALLENGE_PATH),
         shortcut=SHORTCUT.format(find=FIND, address=HOP_ADDRESS.format(1), forward=early),
         forward=forward.format(request_id=REQUEST_ID, find=FIND, when="TRUE"),
