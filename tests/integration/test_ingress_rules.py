@@ -41,6 +41,7 @@ def test_rules_apply_to_each_request_and_change_without_a_restart(make_cluster, 
     check_escapes(sites)
     check_lists(sites)
     check_logins(sites)
+    check_early_response(sites)
     check_late_body(sites)
     check_missing_type(sites)
     assert "shop.test/admin/db would stay routed" in sites.muster("rm", "shop", code=8)
@@ -129,6 +130,26 @@ def check_logins(sites):
         own = sites.request("shop.test", path="/user", Authorization=credentials)
         assert own["user"] == credentials
         assert sites.request("shop.test", path="/user")["user"] == ""
+
+
+def check_early_response(sites):
+    """The site reports its progress while it reads an upload. Small replies keep a connection."""
+    half = b"x" * 100_000
+    chunk = b"%x\r\n%s\r\n" % (len(half), half)
+    for header, first, second in (
+        (b"Content-Length: 200000", half, half),
+        (b"Transfer-Encoding: chunked", chunk, chunk + b"0\r\n\r\n"),
+    ):
+        with sites.connect("shop.test") as connection:
+            connection.sendall(b"PUT / HTTP/1.1\r\nHost: shop.test\r\n%s\r\n\r\n" % header + first)
+            with http.client.HTTPResponse(connection) as response:
+                response.begin()
+                connection.sendall(second)
+                assert response.read() == b"reading\n200000"
+    with contextlib.closing(http.client.HTTPConnection("shop.test")) as connection:
+        connection.sock = sites.connect("shop.test")
+        connection.request("POST", "/", half)
+        assert not connection.getresponse().will_close
 
 
 def check_late_body(sites):

@@ -15,6 +15,7 @@ from muster.ingress.accounts import LETS_ENCRYPT, issuer_name
 from muster.ingress.haproxy_config import (
     CHALLENGE_PATH,
     CLOSE_HEADER,
+    PROTOCOL_HEADER,
     REQUEST_ID,
     SENT_PATH,
     TRAFFIC_SOCKET,
@@ -74,6 +75,12 @@ PATH_GUARD: Final = {
 }
 """Browsers leave `|` and `^` in a path. Go then decodes the whole path and encodes it anew, which
 turns `%2F` into a slash. Braces must not match, because Caddy could expand them."""
+
+TO_HAPROXY: Final = {
+    REQUEST_ID: ["{http.request.uuid}"],
+    SENT_PATH: ["{sent_path}"],
+    PROTOCOL_HEADER: ["{http.request.proto}"],
+}
 
 REPLAYED_HEADERS: Final = ("Idempotency-Key", "X-Idempotency-Key")
 """Go repeats even a POST with one of these if a reused connection closes without a response."""
@@ -221,7 +228,7 @@ def _proxy(keep_alive: Json) -> Json:
         "upstreams": [{"dial": f"unix/{TRAFFIC_SOCKET}"}],
         "trusted_proxies": EVERYBODY,
         "headers": {
-            "request": {"set": {REQUEST_ID: ["{http.request.uuid}"], SENT_PATH: ["{sent_path}"]}},
+            "request": {"set": TO_HAPROXY},
             "response": {
                 "require": {"headers": {CLOSE_HEADER: []}},
                 "set": {"Connection": ["close"]},

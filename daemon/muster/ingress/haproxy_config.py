@@ -15,6 +15,10 @@ which shows that the backend is still there before the first byte is sent. The s
 third attempt, so that it counts for the route. NTLM and Kerberos log a whole connection in, and
 HAProxy takes Caddy for a single client. So a read with such credentials counts as a write.
 
+**Early responses.** When Go begins a response by HTTP/1, it discards up to 256 KiB of the unread
+request, to keep the connection usable. The backend would get the rest as a complete upload. So such
+a connection closes after a streamed body, unless Go holds the response back until its end.
+
 **Allowed networks** are matched against the decoded path in lower case. Backends differ in what
 else they normalize, such as `//`, `/../`, backslashes and `;parameters`. So an ambiguous path has
 to satisfy each list that it could concern. Backends get the path unchanged.
@@ -46,6 +50,9 @@ REQUEST_ID: Final = "X-Muster-Request"
 SENT_PATH: Final = "X-Muster-Path"
 """Caddy sets it, too: to the client's own path if Go changes that, and otherwise to nothing."""
 
+PROTOCOL_HEADER: Final = "X-Muster-Protocol"
+"""Caddy names the client's version of HTTP in it."""
+
 CLOSE_HEADER: Final = "X-Muster-Close"
 """In a response, it makes Caddy close the client's connection afterwards."""
 
@@ -64,6 +71,9 @@ OWN_HEADERS: Final = 32
 BUFFERED_BODY_BYTES_MAX: Final = 60_000
 """Such a body leaves together with its headers. If a backend answered before it had arrived, Caddy
 or a reset by the backend's kernel could cut the response short."""
+
+HELD_RESPONSE_BYTES_MAX: Final = 2_048
+"""Go's buffer for a response. Caddy flushes it early only if the length is unknown."""
 
 LOG_FORMAT: Final = (
     '{"at":%[date(0,us)],"client":"%[var(txn.client)]","host":"%[var(txn.asked),json(utf8s)]",'
@@ -157,6 +167,10 @@ frontend traffic from common
     option accept-invalid-http-request
     stick-table type string len 36 size 100k expire 10m store http_req_cnt
     http-request wait-for-body time 5m if {{ req.hdr_val(content-length) 1:{body_bytes} }}
+    acl is_streamed req.hdr_val(content-length) gt {body_bytes}
+    acl is_streamed req.hdr(transfer-encoding) -m found
+    http-request set-var(txn.streams) bool(1) if is_streamed {{ req.hdr({protocol}) -m beg HTTP/1 }}
+    http-request del-header {protocol}
     http-request set-var(txn.bank) str(bank),{find}
     http-request set-var(txn.host) req.fhdr(host),field(1,:),rtrim(.),lower
     # If no wildcard matches, the lookup fails, and the name stays.
@@ -196,6 +210,9 @@ frontend traffic from common
     acl closes var(txn.bank),concat(closes),{find} -m found
     http-after-response set-header {close} 1 if closes !{{ status 101 }}
     acl logs_in req.fhdr(authorization) -i -m beg ntlm nego kerberos
+    acl is_held res.hdr_val(content-length) le {held_bytes}
+    acl streams var(txn.streams) -m found
+    http-after-response set-header {close} 1 if streams !is_empty !is_held
     use_backend reads%[var(txn.slot)] if is_read !has_body !logs_in {{ sc_http_req_cnt(0) eq 1 }}
     use_backend writes%[var(txn.slot)]
 
@@ -357,6 +374,8 @@ def configuration(
         guards=GUARDS.format(find=FIND, plain=PLAIN, refusal=REFUSAL),
         close=CLOSE_HEADER,
         sent_path=SENT_PATH,
+        protocol=PROTOCOL_HEADER,
+        held_bytes=HELD_RESPONSE_BYTES_MAX,
         challenge=CHALLENGE.format(find=FIND, path=CHALLENGE_PATH),
         shortcut=SHORTCUT.format(find=FIND, address=HOP_ADDRESS.format(1), forward=early),
         forward=forward.format(request_id=REQUEST_ID, find=FIND, when="TRUE"),

@@ -6,6 +6,7 @@ requests after SIGTERM. `/drop` closes the connection without a response, and `/
 `/headers` answers with as many headers, and as many bytes of them, as the ingress promises to pass.
 `/status/500/…` answers with that status, `/slow` after 0.3 s, and `/hang` not at all.
 `/user` answers with the last credentials that its connection has had, as with NTLM.
+A PUT gets the beginning of its response at once, and the size of its body at the end.
 """
 
 import hashlib
@@ -71,6 +72,16 @@ class Handler(BaseHTTPRequestHandler):
             self.close_connection |= self.path.startswith("/drop")
             if not self.path.startswith("/drop"):
                 self.reply(digest=hashlib.sha256(body).hexdigest())
+
+    def do_PUT(self):
+        self.wfile.write(b"HTTP/1.1 200 OK\r\nConnection: close\r\n\r\nreading\n")
+        self.close_connection = True
+        size = len(self.rfile.read(int(self.headers.get("Content-Length", 0))))
+        while "Transfer-Encoding" in self.headers and (more := int(self.rfile.readline(), 16)):
+            size += len(self.rfile.read(more + 2)) - 2
+        if "Transfer-Encoding" in self.headers:
+            self.rfile.readline()
+        self.wfile.write(b"%d" % size)
 
     def reply(self, **fields):
         body = json.dumps({"site": NAME, "node": NODE, **fields}).encode()
