@@ -86,6 +86,14 @@ def files_in(directory: Path) -> dict[int, Path]:
     return dict(sorted((int(path.stem), path) for path in paths))
 
 
+def _has_size(path: Path, size: int) -> bool:
+    """False after somebody has truncated, moved or deleted the file. Errors: OSError."""
+    try:
+        return path.stat().st_size == size
+    except FileNotFoundError:
+        return size == 0
+
+
 class AccessLog:
     """Takes the lines of the ingress, and passes them to a thread that writes."""
 
@@ -205,6 +213,8 @@ class _Files:
         self._stored: Limits | None = None
         self._path: Path | None = None
         """A new worker begins a new file, because a power failure may have torn the last line."""
+        self._number = 0
+        """That of the newest file. No name is used twice, because readers keep places in files."""
         self._hour = 0
         self._size = 0
 
@@ -215,14 +225,16 @@ class _Files:
         self._directory.mkdir(mode=0o700, exist_ok=True)
         if shutil.disk_usage(self._directory).free < FREE_BYTES_MIN:
             raise OSError(f"less than {FREE_BYTES_MIN // 2**20} MiB are free")
-        if limits != self._stored:
+        is_changed = self._path is not None and not _has_size(self._path, self._size)
+        if is_changed or limits != self._stored:
             with replacing(self._directory / LIMITS_FILE, sync=False) as file:
                 file.write(msgspec.json.encode(limits))
             self._stored = limits
         hour = int(wall // HOUR_S)
-        if self._path is None or hour != self._hour or self._size > limits.bytes_max // FILES_MIN:
-            number = max(int(wall), max(files_in(self._directory), default=0) + 1)
-            self._path = self._directory / f"{number}{SUFFIX}"
+        is_full = self._size > limits.bytes_max // FILES_MIN
+        if self._path is None or is_changed or is_full or hour != self._hour:
+            self._number = max(int(wall), max([self._number, *files_in(self._directory)]) + 1)
+            self._path = self._directory / f"{self._number}{SUFFIX}"
             self._hour = hour
             self._size = 0
         try:

@@ -112,6 +112,21 @@ def test_a_cursor_leads_to_each_new_line_once_across_files(log):
     assert search(log, after=second.cursor).paths == []
 
 
+@pytest.mark.parametrize(
+    "clean_up",
+    [Path.unlink, lambda path: path.write_bytes(b""), lambda path: shutil.rmtree(path.parent)],
+    ids=["deleted", "truncated", "directory deleted"],
+)
+def test_a_cursor_leads_to_new_lines_after_a_clean_up(log, clean_up):
+    """An administrator frees space, or logrotate runs, while somebody follows the requests."""
+    write(log, START, line(START, "/a") * 3)
+    cursor = search(log).cursor
+    clean_up(*files_in(log.directory).values())
+    write(log, START, line(START, "/b"))
+    assert search(log, after=cursor).paths == ["/b"]
+    assert (log.directory / access_log.LIMITS_FILE).exists()
+
+
 def test_the_limits_hold_and_a_search_names_what_they_have_cost(log):
     log._files.limits = Limits(keep_s=DAY_S, bytes_max=2**20)
     for number in range(400):
