@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import re
 import shutil
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -24,11 +25,13 @@ from muster_protocol.base.wire.membership import MemberState
 from muster_protocol.effects import Notify
 from muster_protocol.scheduler.overview import NamedProgram
 from muster_protocol.types import Address, NodeId
+from testkit import resolvers
 
 HOSTS = [NodeId(f"{number:032x}") for number in range(1, 101)]
 PROGRAMS = {
     "web": NamedProgram("web", nodes=tuple(HOSTS[:2]), ports={"http": 8000}),
     "host": NamedProgram("host", nodes=tuple(HOSTS[:1]), ports={"http": 8000}),
+    "thirty": NamedProgram("thirty", nodes=tuple(HOSTS[:30])),
     "many": NamedProgram("many", nodes=tuple(HOSTS), ports={"http": 8000}),
 }
 
@@ -258,3 +261,11 @@ async def test_a_question_that_the_server_does_not_understand_gets_an_error() ->
     for query, code in ((status, dns.rcode.NOTIMP), (empty, dns.rcode.FORMERR)):
         reply = dns.message.from_wire(await site.server.answer(query.to_wire(), 512))
         assert (reply.id, reply.opcode(), reply.rcode()) == (query.id, query.opcode(), code)
+
+
+async def test_the_haproxy_of_the_manual_gets_the_addresses_of_thirty_hosts() -> None:
+    """HAProxy accepts 512 bytes by default, and does not repeat a truncated query by TCP."""
+    sizes = re.findall(r"accepted_payload_size (\d+)", resolvers.setting(str(resolvers.HAPROXY)))
+    payload = int(sizes[0]) if sizes else 512
+    reply = await Site().ask("thirty.muster.internal", use_edns=0, payload=payload)
+    assert [len(each) for each in reply.answer] == [30]
