@@ -111,7 +111,7 @@ class Keeper:
         if beat.token != self._token:
             return LeaseAck(beat.session, beat.number, beat.keeper, self._token)
         session = self._sessions.setdefault(beat.session, _Session())
-        if session.beat is not None and beat.number <= session.beat.number:
+        if session.beat is not None and self._rank(beat) <= self._rank(session.beat):
             return None
         session.beat = beat
         session.beat_at = now
@@ -127,6 +127,10 @@ class Keeper:
         return LeaseAck(
             beat.session, beat.number, self.node, self._token, is_noted, eviction, wants_renewal
         )
+
+    def _rank(self, beat: LeaseBeat) -> tuple[int, bool]:
+        """This host may have the former address of another keeper, and get its heartbeats too."""
+        return beat.number, beat.keeper == self.node
 
     def _report(self, query: SilenceQuery, now: float) -> SilenceReport:
         session = self._sessions.setdefault(query.session, _Session())

@@ -49,6 +49,16 @@ def test_recorded_heartbeats_keep_no_dead_host_alive(replayed, has_restarted):
     assert report(keeper, 11.0).silent_s == 10.0
 
 
+def test_a_heartbeat_for_the_former_owner_of_the_address_displaces_none():
+    """A dead voter's address has gone to this host, which now gets each heartbeat twice."""
+    keeper = started()
+    assert keeper.answer(beat(1, keeper=OTHER), now=1.0) is None
+    assert keeper.answer(beat(1), now=1.0).is_noted
+    assert keeper.answer(beat(1, keeper=OTHER), now=2.0) is None
+    assert keeper.answer(beat(1), now=2.0) is None
+    assert report(keeper, 3.0).silent_s == 2.0
+
+
 def test_a_worker_learns_the_token_from_the_first_reply():
     keeper = started(token=99)
     challenge = keeper.answer(beat(1), now=1.0)
