@@ -11,6 +11,7 @@ import trio
 from muster.base.endpoints import AddressMissing
 from muster.base.world import TrioClock
 from muster.health.handlers.status import status_of
+from muster.membership.member_problems import wiped_voters
 from muster.node.addressing import ADDRESS_TIMEOUT_S, Addressing, StoppedEarly
 from muster_protocol.base.wire.diagnosis import FINE
 from muster_protocol.base.wire.membership import MemberState
@@ -116,6 +117,27 @@ async def test_the_others_follow_a_node_whose_address_changes(autojump_clock: ob
         steps = [step for _, files in flights_of(cluster) for step in Replay().steps(files)]
         assert not [step for step in steps if step.outcome is ReplayOutcome.DIFFERS]
         assert "AddressChanged" in {step.kind for step in steps}
+
+
+async def test_a_host_that_gets_a_dead_voters_address_is_not_taken_for_it(
+    autojump_clock: object,
+) -> None:
+    """DHCP gives the address to another member. The dead voter still has all its data."""
+    async with node_cluster(3, **ANYWHERE) as cluster:
+        await cluster.start()
+        await cluster.founded()
+        await trio.sleep(5.0)
+        one, moved, dead = cluster.nodes
+        await cluster.crash(dead)
+        await trio.sleep(30.0)
+        cluster.fabric.move(dead.host.ip, "127.0.0.77")
+        cluster.fabric.move(moved.host.ip, dead.host.ip)
+        await trio.sleep(60.0)
+        assert knows(one, moved, dead.host.ip)
+        (problem,) = (await ask(one, "status")).problems
+        assert problem.what.startswith("n3 has failed")
+        members = one.running.ports.members()
+        assert wiped_voters({dead.me: "n3"}, members) == {}
 
 
 async def healthy(cluster: NodeCluster) -> None:

@@ -69,16 +69,16 @@ def fix_missing(voters: Mapping[str, MemberView | None]) -> str:
 
 def wiped_voters(missing: Mapping[NodeId, str], members: Sequence[MemberView]) -> dict[NodeId, str]:
     """Those of the missing voters whose host answers under a new id, because it has lost its state.
-    `missing`: their names, by id."""
+    `missing`: their names, by id. The address alone shows nothing: DHCP may give it to another."""
     known = {member.id: member for member in members}
     present = [each for each in members if each.state in PRESENT and each.id not in missing]
 
     def is_wiped(voter: NodeId, name: str) -> bool:
         old = known.get(voter)
-        if old is not None and any(each.address == old.address for each in present):
-            return True
-        is_absent = old is None or old.state not in PRESENT
-        return is_absent and any(each.name == name for each in present)
+        namesakes = [each.address for each in present if each.name == name]
+        if old is not None and old.state in PRESENT:
+            return old.address in namesakes
+        return bool(namesakes)
 
     return {voter: name for voter, name in missing.items() if is_wiped(voter, name)}
 

@@ -271,11 +271,12 @@ def _of_members(node: HealthContext, reported: dict[NodeId, str]) -> Iterator[Pr
 
 
 def _is_back(node: HealthContext, former: NodeId, name: str) -> bool:
-    """Look for the host of a former member under another id, since it may have lost its data."""
+    """Look for the host of a former member under another id, since it may have lost its data.
+    The address alone shows nothing: DHCP may give it to another host."""
     members = {member.id: member for member in node.members()}
     old = members.pop(former, None)
     return any(
-        other.name == name if old is None else other.address == old.address
+        other.name == name and (old is None or other.address == old.address)
         for other in members.values()
         if other.state in PRESENT
     )
