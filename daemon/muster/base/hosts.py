@@ -49,6 +49,7 @@ def reached_at(
     joins: Sequence[Address],
     members: Sequence[Address] = (),
     present: Address | None = None,
+    discovered: Sequence[Address] = (),
 ) -> Address | None:
     """The address at which others reach a node that listens on `bound`; None if this host has no
     suitable one now. The other arguments: see `choose_host`. Errors: OSError."""
@@ -61,6 +62,7 @@ def reached_at(
         members=[address.host for address in members if address.family == family],
         route=lambda to: network.source_towards(to or _ANYWHERE[family]),
         present=present.host if present is not None else "",
+        discovered=[address.host for address in discovered if address.family == family],
     )
     return Address(host, bound.port) if host is not None else None
 

@@ -58,11 +58,13 @@ class Addressing:
         notify: Callable[[Notify], None],
         joins: Callable[[], tuple[Address, ...]],
         others: Callable[[], list[MemberView]],
+        discovered: Callable[[], tuple[Address, ...]] = tuple,
     ) -> None:
         self._config = config
         self._notify = notify
         self._joins = joins
         self._others = others
+        self._discovered = discovered
         self._network = world.network
         self._clock = world.clock
         self._check_at = self._clock.now()
@@ -160,4 +162,5 @@ class Addressing:
     def _reached_at(self, bound: Address, advertised: Address | None = None) -> Address | None:
         """Errors: OSError."""
         members = [member.address for member in self._others()]
-        return reached_at(self._network, bound, self._joins(), members, advertised)
+        joins = self._joins()
+        return reached_at(self._network, bound, joins, members, advertised, self._discovered())

@@ -123,7 +123,12 @@ class NodeView:
         self._stop_requested = trio.Event()
         self._stops_until = float("-inf")
         self.addressing = Addressing(
-            self.config, world, notify=self.notify, joins=self.joins, others=self.others
+            self.config,
+            world,
+            notify=self.notify,
+            joins=self.joins,
+            others=self.others,
+            discovered=self._discovered,
         )
         self.parts: Parts | None = None
         self.disk_space = DiskSpace(world, self.notify)
@@ -206,6 +211,10 @@ class NodeView:
         """The addresses in `cluster.join`, and the present ones of its host names."""
         discovery = self.parts.components.discovery if self.parts is not None else None
         return self.config.join_addresses if discovery is None else discovery.joins()
+
+    def _discovered(self) -> tuple[Address, ...]:
+        discovery = self.parts.components.discovery if self.parts is not None else None
+        return () if discovery is None else discovery.known.given()
 
     def names(self) -> Mapping[NodeId, str]:
         """The names of all members, and of former members, which may still have a seat."""

@@ -10,7 +10,8 @@ node knows of the others shows which one they reach. The most reliable comes fir
 
 1. an own address that `cluster.join` lists;
 2. the address from which this host sends to a member that is at an address of `cluster.join`;
-   then to any member; then to an address of `cluster.join` where nobody answers yet;
+   then to a discovered address, if a source has discovered this own one, too; then to any
+   member; then to an address of `cluster.join` where nobody answers yet;
 3. the address that it uses towards the internet;
 4. any own address. On a LAN without a router, nodes may still find each other by multicast.
 
@@ -171,10 +172,11 @@ def choose_host(
     members: Sequence[str],
     route: Route,
     present: str = "",
+    discovered: Sequence[str] = (),
 ) -> str | None:
     """The host's address to advertise; None if it has no stable one. All addresses are of one IP
     version. `joins`: from `cluster.join`. `members`: of the live members. `present`: the
-    address that the others know."""
+    address that the others know. `discovered`: what the sources of discovery have found."""
     stable = [each.host for each in own if each.is_stable]
     # A loopback address among others is a mistake: other hosts cannot use it.
     joins = [host for host in joins if not _is_loopback(host)] or joins
@@ -182,8 +184,12 @@ def choose_host(
         if host in stable:
             return host
     joined = [host for host in joins if host in members]
-    for targets in (joined, members, joins, (None,)):
-        sources = (source for source in map(route, targets) if source in stable)
+    # An inventory may also list addresses that lead nowhere, such as those of bridges.
+    listed = [host for host in discovered if host in stable]
+    others = [host for host in discovered if host not in stable] if listed else []
+    rules = (joined, stable), (others, listed), (members, stable), (joins, stable), ([None], stable)
+    for targets, usable in rules:
+        sources = (source for source in map(route, targets) if source in usable)
         first = next(sources, None)
         if first is not None:
             is_present_usable = bool(present) and first != present and present in sources
