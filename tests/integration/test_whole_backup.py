@@ -259,3 +259,27 @@ def test_a_backup_names_links_that_lead_out_of_a_volume(shared_host, tmp_path) -
     for verb in ((), ("check",)):
         said = muster(node, "backup", *verb, str(tmp_path / "backups"))
         assert f"not in it: the files behind these links of app: {links}\n" in said
+
+
+def test_a_backup_is_not_called_restored_on_a_host_that_has_run_on_since(
+    make_cluster, tmp_path
+) -> None:
+    """An operator wants to go back to the same backup a second time."""
+    (node,) = make_cluster(1, founders=0).nodes
+    old = with_workers(make_cluster(1))
+    backups = str(tmp_path / "backups")
+    muster(old, "kv", "put", "colour", "blue")
+    muster(old, "backup", backups)
+    old.kill_host()
+    restore = ("restore", backups, "--config", str(node.config_path), "--yes")
+    muster(node, *restore)
+    node.start()
+    until_members(node, 1)
+    muster(node, "kv", "put", "colour", "red")
+    node.kill_host()
+    assert "has run since" in muster(node, *restore, code=8)
+    (node.directory / "state").rename(tmp_path / "before")
+    muster(node, *restore)
+    node.start()
+    until_members(node, 1)
+    assert muster(node, "kv", "get", "colour") == "blue"

@@ -261,7 +261,7 @@ def _restore_state(
     node.state.mkdir(mode=0o700, parents=True, exist_ok=True)
     with opened_backup(backup / m.STORE) as store, opened_state(node.state) as files:
         former = present_cluster(files, node.state)
-        if cluster := restored_cluster(files, manifest.store.sha256):
+        if cluster := restored_cluster(files, manifest.store.sha256, context):
             return cluster
         question = f"This node leaves its cluster {former[:8]}, and sets its state aside. Go on?"
         if former and not args.yes and not context.is_confirmed(question):
