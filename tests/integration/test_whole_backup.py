@@ -283,3 +283,15 @@ def test_a_backup_is_not_called_restored_on_a_host_that_has_run_on_since(
     node.start()
     until_members(node, 1)
     assert muster(node, "kv", "get", "colour") == "blue"
+
+
+def test_one_program_comes_back_from_the_backup_of_its_own_cluster(make_cluster, tmp_path) -> None:
+    """Another cluster has a program with the same name, and a newer backup in that directory."""
+    backups = str(tmp_path / "backups")
+    ours, theirs = (with_workers(make_cluster(1)) for _ in range(2))
+    for node, seconds in ((ours, "600"), (theirs, "700")):
+        muster(node, "run", "--name", "app", "--", "sleep", seconds)
+        muster(node, "backup", backups)
+    muster(ours, "rm", "app")
+    assert "backups of several clusters" in muster(ours, "restore", backups, "--only", "app")
+    assert "sleep 600" in muster(ours, "ps")

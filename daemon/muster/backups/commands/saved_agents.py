@@ -34,7 +34,7 @@ def export(args: argparse.Namespace, context: Context) -> int:
     name, has_key, key = args.name.partition("/")
     if has_key:
         raise UsageError(f"give the class and the key apart: {_command(args, name, key)}")
-    path, store, lacks = _opened(Path(args.backup))
+    path, store, lacks = _opened(Path(args.backup), context)
     index = BackupIndex(store)
     records = state_of(index.records())
     programs = programs_of(records)
@@ -75,12 +75,14 @@ def _command(args: argparse.Namespace, name: str, key: str) -> str:
     return shlex.join(argv)
 
 
-def _opened(path: Path) -> tuple[Path, Backup, str]:
+def _opened(path: Path, context: Context) -> tuple[Path, Backup, str]:
     """The backup that a path means, its verified store, and the agents that it lacks."""
     if path.is_file():
         return path, read_backup(path), ""
     backup = m.newest_in(path, prefers_complete=True)
     manifest = m.read_manifest(backup)
+    for warning in m.other_clusters(path, backup):
+        context.terminal.note(warning)
     return backup, verified_store(backup, manifest), manifest.missing.get(m.AGENTS, "")
 
 

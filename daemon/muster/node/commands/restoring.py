@@ -66,20 +66,27 @@ def run(args: argparse.Namespace, context: Context) -> int:
     """Carry out the step that is due. Returns the exit code."""
 
     allowed = allowed_by(args)
-    backup = m.newest_in(Path(args.directory), prefers_complete=True)
+    directory = Path(args.directory)
+    backup = m.newest_in(directory, prefers_complete=True)
     if not context.names_socket or (args.config is not None and context.socket is None):
         context.socket = _settings(args, context).control.socket
     if args.only is not None:
         if allowed is not None:
             raise UsageError("--worker sets a new host up, and --only needs a running cluster")
+        cluster = context.client.status().cluster
+        backup = m.newest_in(directory, prefers_complete=True, cluster=cluster)
+        for warning in m.other_clusters(directory, backup):
+            context.terminal.note(warning)
         return restore_one(args, context, backup)
     origin = _origin(context)
     if origin is None:
-        if (newest := m.newest_in(Path(args.directory))) != backup:
+        if (newest := m.newest_in(directory)) != backup:
             context.terminal.note(f"{newest} is newer, but incomplete: name it to restore it")
+        for warning in m.other_clusters(directory, backup):
+            context.terminal.note(warning)
         return _found_cluster_here(args, context, backup, allowed)
     # A nightly job may have added backups since the first run.
-    for candidate in reversed(m.backups_in(Path(args.directory))):
+    for candidate in reversed(m.backups_in(directory)):
         if m.read_manifest(candidate).store.sha256 == origin:
             if allowed is not None:
                 raise Misused(

@@ -73,7 +73,7 @@ def restore(args: argparse.Namespace, context: Context) -> int:
     if repository is not None:
         done = _run(context, row, row.primary, request)
     else:
-        path, part = _saved(args)
+        path, part = _saved(args, context)
         request = replace(request, tar_bytes=part.bytes)
         done = _run(context, row, row.primary, request, m.verified(path, part))
         done = replace(done, wall=part.wall)
@@ -131,13 +131,18 @@ def _repository(
     return repository
 
 
-def _saved(args: argparse.Namespace) -> tuple[Path, m.Part]:
-    """The newest base backup of these servers that is no later than `--at`."""
+def _saved(args: argparse.Namespace, context: Context) -> tuple[Path, m.Part]:
+    """The newest base backup of these servers that is no later than `--at`. One of another cluster
+    counts only if this one has none, as after a recovery."""
     directory = Path(args.backup)
     m.newest_in(directory)
-    for backup in reversed(m.backups_in(directory)):
+    cluster = context.client.status().cluster
+    newest_first = reversed(m.backups_in(directory))
+    for backup in sorted(newest_first, key=lambda each: not m.is_of(each, cluster)):
         part = m.read_manifest(backup).databases.get(args.name)
         if part is not None and math.floor(part.wall) <= (args.at or math.inf):
+            for warning in m.other_clusters(directory, backup):
+                context.terminal.note(warning)
             return backup / m.database_file(args.name), part
     limit = f" from before {zoned_time(args.at)}" if args.at else ""
     raise LocalError(f"{directory} has no backup of {args.name}{limit}")

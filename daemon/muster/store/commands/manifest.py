@@ -139,14 +139,37 @@ def backups_in(directory: Path) -> list[Path]:
     return sorted(backups, key=lambda path: path.name.removesuffix(INCOMPLETE))
 
 
-def newest_in(directory: Path, *, prefers_complete: bool = False) -> Path:
-    """Errors: LocalError if there is none; OSError."""
+def newest_in(directory: Path, *, prefers_complete: bool = False, cluster: str = "") -> Path:
+    """`cluster`: if it has backups there, the others do not count. Errors: LocalError if there is
+    none; OSError."""
     if directory.is_file():
         raise LocalError(f"{directory} is a file: for a backup of the store, see muster store")
     if not (backups := backups_in(directory)):
         raise LocalError(f"{directory} holds no backup: `muster backup {directory}` makes one")
+    if cluster:
+        backups = [path for path in backups if is_of(path, cluster)] or backups
     complete = [path for path in backups if not path.name.endswith(INCOMPLETE)]
     return (complete if prefers_complete and complete else backups)[-1]
+
+
+def is_of(backup: Path, cluster: str) -> bool:
+    """Whether a backup may be of this cluster. A damaged one may, so that its reader reports it."""
+    try:
+        return read_manifest(backup).cluster == cluster
+    except (StorageCorrupt, OSError):
+        return True
+
+
+def other_clusters(directory: Path, backup: Path) -> list[str]:
+    """A warning if `backup` was chosen from the backups of several clusters. Errors: as
+    `read_manifest`."""
+    cluster = read_manifest(backup).cluster
+    others = [path for path in backups_in(directory) if not is_of(path, cluster)]
+    return [
+        f"{directory} has backups of several clusters: this takes {backup.name} of cluster "
+        f"{cluster[:8]}, and the newest of another one is {other}"
+        for other in others[-1:]
+    ]
 
 
 def read_manifest(backup: Path) -> Manifest:

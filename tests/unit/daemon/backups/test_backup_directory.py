@@ -55,6 +55,16 @@ def test_a_restore_takes_the_newest_complete_backup(tmp_path: Path) -> None:
     assert m.newest_in(bad, prefers_complete=True) == bad
 
 
+def test_a_cluster_gets_its_own_backup_from_a_directory_that_it_shares(tmp_path: Path) -> None:
+    """Staging writes its backups to the same place as production, an hour later."""
+    ours, theirs = night(tmp_path, 1), night(tmp_path, 2, cluster="b")
+    assert m.newest_in(tmp_path, prefers_complete=True, cluster="a") == ours
+    assert m.newest_in(tmp_path, prefers_complete=True, cluster="recovered") == theirs
+    (warning,) = m.other_clusters(tmp_path, theirs)
+    assert warning.endswith(f"the newest of another one is {ours}")
+    assert m.other_clusters(theirs, theirs) == []
+
+
 def test_a_second_backup_is_refused_and_a_killed_one_is_removed(tmp_path: Path) -> None:
     (tmp_path / m.PARTIAL / "left").mkdir(parents=True)
     with m.staged(tmp_path) as stage:
