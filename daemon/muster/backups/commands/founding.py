@@ -21,6 +21,7 @@ from muster_protocol.errors import StorageCorrupt
 from muster_protocol.programs.records import CLUSTER
 from muster_protocol.shared.entries import Replica
 from muster_protocol.store.commands import Put
+from muster_protocol.store.versions import ReleaseTooOld
 from muster_protocol.types import ClusterId
 
 
@@ -36,8 +37,8 @@ def restored_cluster(files: Files, backup_id: str, context: Context) -> str:
     Errors: Conflict if that restore is over, because the cluster may have other data by now."""
     try:
         voter = read_voter(files)
-    except StorageCorrupt:
-        return ""  # a reason to restore
+    except (StorageCorrupt, ReleaseTooOld):
+        return ""  # each is a reason to restore
     if voter is None:
         return ""
     mark = voter.registry.entry(RESTORED)

@@ -11,10 +11,13 @@ from pathlib import Path
 
 import pytest
 
+from muster.backups.commands.founding import restored_cluster
 from muster.base.identity import IDENTITY_NAME
+from muster.store.commands.recovery import opened_state
 from muster.store.disk.backups import BackupFileHeader, write_backup
 from muster.store.disk.state_replacement import WITNESS_NAME
 from muster_protocol.base.crypto.keyring import Keyring, parse_secrets
+from muster_protocol.store import versions
 from muster_protocol.store.registry import Registry
 from testkit.commandline import muster
 
@@ -271,6 +274,23 @@ def a_backup(tmp_path: Path) -> str:
     header = BackupFileHeader(1, "c" * 32, "lab", "n1", "1", 0.0, 0, 0, 3)
     write_backup(tmp_path / "b", header, Registry().capture().slices(), replace=False)
     return str(tmp_path / "b")
+
+
+def test_the_state_of_a_newer_release_does_not_keep_a_backup_from_being_restored(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The way back from an upgrade is the older release with a backup from before."""
+    header = BackupFileHeader(1, "c" * 32, "lab", "n1", "1", 0.0, 0, 0, 3)
+    newer = Registry()
+    newer.version = versions.NEWEST
+    write_backup(tmp_path / "b", header, newer.capture().slices(), replace=False)
+    state = tmp_path / "state"
+    state.mkdir()
+    done = muster("store", "restore", str(tmp_path / "b"), "--yes", "--state-dir", str(state))
+    assert done.code == 0
+    monkeypatch.setattr(versions, "NEWEST", versions.NEWEST - 1)
+    with opened_state(state) as files:
+        assert restored_cluster(files, "older", None) == ""
 
 
 def test_a_restore_on_a_witness_changes_nothing(tmp_path: Path) -> None:
