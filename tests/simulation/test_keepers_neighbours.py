@@ -109,6 +109,17 @@ async def test_the_status_warns_if_the_failover_time_exceeds_the_allowed_loss() 
 
 
 @seeded
+async def test_a_host_leaves_only_after_its_volumes() -> None:
+    """Its program would fail over to the last snapshot, and the operator then purges the host."""
+    async with kept_site() as site:
+        sim = site.followers[0]
+        await site.run_with_volume("wiki", sim)
+        with pytest.raises(Refused, match="newest data of wiki: first muster drain"):
+            await ask(sim, "leave")
+        await ask(site.followers[1], "leave")
+
+
+@seeded
 async def test_a_host_with_a_long_failover_time_leaves_only_without_programs() -> None:
     async with kept_site("90s") as site:
         sim = site.followers[0]

@@ -20,6 +20,7 @@ from muster.health.monitor.cluster_problems import absence_of, why_no_quorum
 from muster.health.monitor.own_lease import lease_state
 from muster.node.ports import Ports
 from muster.runtime.directives import Invoke
+from muster.scheduler.handlers.leaving_hosts import why_volumes_need
 from muster.store.handlers.partitions import observe_partition
 from muster.store.handlers.stored_records import REQUEST_TIMEOUT_S, consistency_of
 from muster.version import __version__
@@ -89,6 +90,9 @@ class ClusterHandlers(Handlers[Ports]):
             raise Refused("conflict", f"{reason}: {fix}")
         if not (is_alone or params.force):
             self._check_programs_move()
+            if reason := await why_volumes_need(self._node):
+                fix = f"first muster drain {self._node.name}, and muster move --to for stopped ones"
+                raise Refused("conflict", f"{reason}: {fix}; or use --force to lose them")
         shared = None if is_alone or params.force else self._node.shared_data()
         if shared is not None and (lost := await shared.hand_over(SHARED_HAND_OVER_TIMEOUT_S)):
             what = "change" if lost == 1 else f"{lost} changes"
