@@ -179,7 +179,8 @@ def choose_host(
     address that the others know. `discovered`: what the sources of discovery have found."""
     stable = [each.host for each in own if each.is_stable]
     # A loopback address among others is a mistake: other hosts cannot use it.
-    joins = [host for host in joins if not _is_loopback(host)] or joins
+    if not all(map(_is_loopback, (*joins, *members))):
+        joins = [host for host in joins if not _is_loopback(host)]
     for host in joins:
         if host in stable:
             return host

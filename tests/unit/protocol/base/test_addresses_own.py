@@ -78,6 +78,13 @@ BY_BOTH: dict[Any, str] = {**BY_LAN, **BY_UPLINK}
             LAN,
             id="an inventory also lists the bridge that each host has",
         ),
+        pytest.param(
+            BOTH,
+            {"joins": ["127.0.0.1"], "members": ["192.0.2.2"], "present": LOOPBACK.host},
+            BY_BOTH,
+            LAN,
+            id="it joins only itself, and another host has found it",
+        ),
         pytest.param(BOTH, {}, BY_BOTH, UPLINK, id="nobody known: towards the internet"),
         pytest.param((LOOPBACK, LAN), {}, {}, LAN, id="nobody known, no route"),
         pytest.param((LOOPBACK,), {}, {}, None, id="no network"),
