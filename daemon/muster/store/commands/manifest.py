@@ -140,16 +140,16 @@ def backups_in(directory: Path) -> list[Path]:
 
 
 def newest_in(directory: Path, *, prefers_complete: bool = False, cluster: str = "") -> Path:
-    """`cluster`: if it has backups there, the others do not count. Errors: LocalError if there is
+    """`cluster`: among equally complete backups, its own come first. Errors: LocalError if there is
     none; OSError."""
     if directory.is_file():
         raise LocalError(f"{directory} is a file: for a backup of the store, see muster store")
     if not (backups := backups_in(directory)):
         raise LocalError(f"{directory} holds no backup: `muster backup {directory}` makes one")
-    if cluster:
-        backups = [path for path in backups if is_of(path, cluster)] or backups
     complete = [path for path in backups if not path.name.endswith(INCOMPLETE)]
-    return (complete if prefers_complete and complete else backups)[-1]
+    backups = complete if prefers_complete and complete else backups
+    ours = [path for path in backups if cluster and is_of(path, cluster)]
+    return (ours or backups)[-1]
 
 
 def is_of(backup: Path, cluster: str) -> bool:

@@ -60,6 +60,8 @@ def test_a_cluster_gets_its_own_backup_from_a_directory_that_it_shares(tmp_path:
     ours, theirs = night(tmp_path, 1), night(tmp_path, 2, cluster="b")
     assert m.newest_in(tmp_path, prefers_complete=True, cluster="a") == ours
     assert m.newest_in(tmp_path, prefers_complete=True, cluster="recovered") == theirs
+    night(tmp_path, 0, is_complete=False, cluster="recovered")
+    assert m.newest_in(tmp_path, prefers_complete=True, cluster="recovered") == theirs
     (warning,) = m.other_clusters(tmp_path, theirs)
     assert warning.endswith(f"the newest of another one is {ours}")
     assert m.other_clusters(theirs, theirs) == []
