@@ -91,6 +91,11 @@ def set_limits() -> None:
     run_sql(SET_LIMITS)
 
 
+def write_wal() -> None:
+    """A transaction with an id has a commit record."""
+    run_sql("SELECT txid_current()")
+
+
 def renew_slot(name: str) -> None:
     """`name` has only letters, digits and underscores."""
     run_sql(RENEW_SLOT.format(name=name))

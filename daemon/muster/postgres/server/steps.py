@@ -82,14 +82,6 @@ class Steps:
                 self._configure(address)
             case m.AdvanceStamp():
                 stamps.advance(self._place, self._keys)
-            case m.SetPasswords():
-                repairs.set_passwords(self._passwords)
-            case m.ChangePasswords(verifiers):
-                set_new_passwords(self._client, self._place.name, verifiers)
-            case m.SetLimits():
-                repairs.set_limits()
-            case m.RenewSlot(name):
-                repairs.renew_slot(name)
             case m.ForgetSuccessor():
                 self._keys.forget_successor()
             case m.Reinitialize():
@@ -101,8 +93,24 @@ class Steps:
             case m.Checkpoint():
                 run_tool(*PSQL, text="CHECKPOINT", timeout_s=CHECKPOINT_TIMEOUT_S)
             case _:
-                raise AssertionError(step)
+                self._repair(step)
         return m.StepDone()
+
+    def _repair(self, step: m.Step) -> None:
+        """Take a step that runs SQL on a primary."""
+        match step:
+            case m.SetPasswords():
+                repairs.set_passwords(self._passwords)
+            case m.ChangePasswords(verifiers):
+                set_new_passwords(self._client, self._place.name, verifiers)
+            case m.SetLimits():
+                repairs.set_limits()
+            case m.RenewSlot(name):
+                repairs.renew_slot(name)
+            case m.WriteWal():
+                repairs.write_wal()
+            case _:
+                raise AssertionError(step)
 
     def check(self, check: m.Check) -> m.Checked:
         return self._checks.run(check, self._gate.port)

@@ -79,3 +79,29 @@ def test_a_stop_withdraws_the_gate_after_the_checkpoint_and_before_patroni(has_g
         handle(event)
     order = [each for each in done if each in (m.Checkpoint, m.WithdrawGate, m.AskToStop)]
     assert order == [m.Checkpoint, *[m.WithdrawGate] * has_gate, m.AskToStop]
+
+
+@pytest.mark.parametrize(
+    ("role", "streams", "writes"),
+    [("starting", True, True), ("starting", False, False), ("standby", True, False)],
+)
+def test_an_idle_primary_writes_the_wal_that_a_rewound_standby_waits_for(role, streams, writes):
+    """After a switch of the segment, such a standby needs one more record to become consistent."""
+    machine = SupervisorMachine("n1", now=0)
+    primary = Report(role="primary", standbys={"n2": "streaming"} if streams else {})
+    database = Database(generation="g", reports={"n1": primary, "n2": Report(role=role)})
+    admission = m.Admission(outcome="admits", slots=())
+    results = {
+        m.Observe: m.Observed(report=primary),
+        m.SendReport: m.Ordered(database, {"n1": "192.0.2.1"}),
+        m.Prepare: m.Prepared(Listing(), None),
+        m.Check: m.Checked(closed_ports={}, admission=admission, replication=None),
+    }
+    done = []
+    events = [DeadlineReached()]
+    for event in events:
+        for effect in machine.handle(event, now=0):
+            done.append(effect)
+            if isinstance(effect, (m.Step, m.Check)):
+                events.append(results.get(type(effect), m.StepDone()))
+    assert (m.WriteWal() in done) == writes

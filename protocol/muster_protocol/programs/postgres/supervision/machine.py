@@ -6,8 +6,9 @@ reports, and takes the steps that the reply calls for. It adds what Patroni lack
 1. Patroni runs only on data of the present generation (`generations`), and on an old copy of them
    only once no failover depends on this host.
 2. No primary outlives its Patroni (`watchdog`), and none stops without a successor (`handover`).
-3. A primary restores the login and the slots of its standbys, and limits each application's
-   connections. These repairs lose nothing, so they need no daemon.
+3. A primary restores the login and the slots of its standbys, writes the WAL that a rewound one
+   waits for, and limits each application's connections. These repairs lose nothing, so they need
+   no daemon.
 4. A server whose postmaster hangs is killed (`health`), and a standby that cannot catch up is
    cloned again (`standstill`). Both happen only right after a reply of the daemon, because they
    rest on what the other servers report, and never while Patroni is paused.
@@ -339,3 +340,9 @@ class SupervisorMachine:
         # From PostgreSQL 18 on, a lost slot stays useless, and Patroni before 4.1.4 keeps it.
         wanted = self._seen.listing.slots(self._node)
         self._rounds.add(*(m.RenewSlot(name) for name in wanted if name not in found.slots))
+        # A rewind ends at the position of the primary's next record, if that begins a page. So the
+        # standby streams, but is not consistent until an idle primary writes one.
+        assert self._orders is not None
+        starting = (x for x, y in self._orders.database.reports.items() if y.role == "starting")
+        if any(host in self._seen.report.standbys for host in starting):
+            self._rounds.add(m.WriteWal())

@@ -102,6 +102,10 @@ class RenewSlot(Step, frozen=True):
     name: str
 
 
+class WriteWal(Step, frozen=True):
+    """Add a record to the WAL of this primary, without changing any data."""
+
+
 class ForgetSuccessor(Step, frozen=True):
     """If this server leads, make its Patroni choose a synchronous standby again."""
 
