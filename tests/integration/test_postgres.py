@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import itertools
 import json
 import os
 import re
@@ -22,7 +23,7 @@ import pytest
 from hostkit.network import can_make_namespaces, lan, nodes_on
 from muster.node.commands.local_cluster import LocalCluster, ask, wait_for
 from muster.postgres import scram
-from muster.postgres.server import config, copies, passwords, repairs
+from muster.postgres.server import config, consumers, copies, passwords, repairs
 from muster.postgres.server.place import PSQL, Place, run_tool
 
 pytestmark = [
@@ -461,6 +462,44 @@ def test_no_log_and_no_statistics_get_the_hash_of_a_password(tmp_path: Path) -> 
     finally:
         run_tool(*pg_ctl, "stop", "--mode=immediate")
     assert "SCRAM" not in (tmp_path / "log").read_text()
+
+
+def test_a_consumer_that_confirms_nothing_does_not_hold_up_a_shutdown(place: Place) -> None:
+    """It is stopped here. One whose target is down would also answer the server's keepalives."""
+    pg_ctl = *AS_POSTGRES, "pg_ctl", "-l", place.runtime / "log"
+    run_tool(*AS_POSTGRES, "initdb", "--no-sync", "--wal-segsize=1")
+    (place.data / "postgresql.auto.conf").write_text(
+        f"listen_addresses=''\nunix_socket_directories='{place.runtime}'\nfsync=off\n"
+        "wal_level=logical\nwal_sender_timeout=0\ncluster_name=db\n"
+    )
+
+    def senders() -> dict[str, str]:
+        query = "SELECT usename, pid FROM pg_stat_replication WHERE state = 'streaming'"
+        return dict(each.split("|") for each in run_tool(*PSQL, text=query).split())
+
+    def has_ended(pid: str) -> bool:
+        watcher.poll(next(moments))
+        return not psutil.pid_exists(int(pid))
+
+    with contextlib.ExitStack() as stack:
+        run_tool(*pg_ctl, "start")
+        stack.callback(run_tool, *pg_ctl, "stop", "--mode=immediate")
+        for user in ("cdc", "replicator"):
+            run_tool(*PSQL, text=f"CREATE ROLE {user} LOGIN REPLICATION")
+            options = f"--username={user}", f"--slot={user}", "--dbname=postgres", "--file=-"
+            argv = "pg_recvlogical", *options, "--create-slot", "--start", "--no-loop"
+            client = stack.enter_context(subprocess.Popen(argv, stdout=subprocess.DEVNULL))
+            stack.callback(client.kill)
+            pids = wait_for(lambda user=user: user in (x := senders()) and x, 60, "no stream")
+            client.send_signal(signal.SIGSTOP)
+        watcher = consumers.Consumers(place)
+        moments = itertools.count(step=consumers.GRACE_S)
+        assert not any(has_ended(pids["cdc"]) for _ in range(3))
+        run_tool(*PSQL, text="CREATE TABLE unconfirmed ()")
+        assert senders() == pids
+        run_tool(*pg_ctl, "stop", "--no-wait")
+        wait_for(lambda: has_ended(pids["cdc"]), 60, "the shutdown waits for the consumer")
+        assert not has_ended(pids["replicator"]), "a standby must get the last WAL"
 
 
 def test_a_new_network_of_containers_ends_the_wait_for_one() -> None:

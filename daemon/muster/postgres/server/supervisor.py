@@ -19,6 +19,7 @@ from typing import Final
 from muster.base.atomic_files import replacing, sync_directory
 from muster.base.lease_timer import LeaseTimer
 from muster.postgres.server import config
+from muster.postgres.server.consumers import Consumers
 from muster.postgres.server.figures import Figures
 from muster.postgres.server.gate import Gate
 from muster.postgres.server.host_check import why_not_directory
@@ -75,6 +76,7 @@ class Supervisor:
         _in_thread(self._gate.run)
         _in_thread(self._steps.archiver.run)
         _in_thread(Figures(self._place, lambda: self._steps.archiver.report).run)
+        _in_thread(Consumers(self._place).run)
         _in_thread(Scratch(self._place).keep_clean)
         networks = frozenset(self._place.settings.allow)
         news = config.AddressNews()
