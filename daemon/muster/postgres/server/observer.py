@@ -6,18 +6,27 @@ import base64
 import contextlib
 import http.client
 import json
+import re
 import ssl
 from typing import Any, Final
 
 from muster.postgres.server import copies
 from muster.postgres.server.place import REPLY_TIMEOUT_S, Place
 from muster_protocol.errors import LocalError
-from muster_protocol.programs.postgres.generations import Report, Standby
+from muster_protocol.programs.postgres.generations import CONFIG_KEY, Report, Standby
 from muster_protocol.programs.postgres.listing import Listing
 
 BEHIND_BYTES: Final = 256 * 2**20
 """A standby publishes its position once in each loop, and a bulk load may write this much WAL
 meanwhile."""
+
+NEEDS_RESTART: Final = "a changed setting needs a restart"
+
+LIMIT_OPTION: Final = (
+    r"--(max_(?:connections|locks_per_transaction|prepared_transactions|wal_senders"
+    r"|worker_processes))=(\d+)"
+)
+"""Patroni passes these settings on PostgreSQL's command line."""
 
 
 class Observer:
@@ -72,8 +81,20 @@ def report_at_rest(place: Place) -> Report:
     return Report(role="waiting", generation=generation, timeline=timeline, wal_end=end, note=note)
 
 
-def report_of(status: dict[str, Any], listing: Listing, generation: str) -> Report:
-    """`status`: Patroni's reply. A standby counts as synchronous once Patroni would promote it."""
+def _restart_note(place: Place, listing: Listing) -> str:
+    """For a primary with a changed setting. A standby cannot start with a lower limit than its
+    primary, and keeps the old one when it is promoted, so `muster restart` never lowers one."""
+    wanted = (listing.content(CONFIG_KEY).get("postgresql") or {}).get("parameters") or {}
+    for name, present in re.findall(LIMIT_OPTION, (place.data / "postmaster.opts").read_text()):
+        if str(wanted.get(name)).isdecimal() and int(wanted[name]) < int(present):
+            restart = f"muster postgres ctl {place.name} -- restart {place.name} {place.node}"
+            return f"a lower {name} needs: {restart} --force"
+    return NEEDS_RESTART
+
+
+def report_of(status: dict[str, Any], listing: Listing, place: Place) -> Report:
+    """`status`: Patroni's reply. A standby counts as synchronous once Patroni would promote it.
+    Errors: OSError."""
 
     def state_of(row: dict[str, Any]) -> Standby:
         host = row["application_name"]
@@ -83,6 +104,7 @@ def report_of(status: dict[str, Any], listing: Listing, generation: str) -> Repo
         lag_bytes = status["xlog"]["location"] - position
         return "streaming" if row["state"] == "streaming" and lag_bytes < BEHIND_BYTES else "behind"
 
+    generation = place.generation()
     is_paused = listing.is_paused
     if status["state"] != "running" or "xlog" not in status:
         return Report(
@@ -90,11 +112,14 @@ def report_of(status: dict[str, Any], listing: Listing, generation: str) -> Repo
         )
     is_primary = status["role"] in ("master", "primary")
     rows = status.get("replication", ()) if is_primary else ()
+    note = ""
+    if status.get("pending_restart"):
+        note = _restart_note(place, listing) if is_primary else NEEDS_RESTART
     return Report(
         role="primary" if is_primary else "standby",
         generation=generation,
         timeline=status.get("timeline") or 0,
         standbys={x["application_name"]: state_of(x) for x in rows if x["usename"] == "replicator"},
         is_paused=is_paused,
-        note="a changed setting needs a restart" if status.get("pending_restart") else "",
+        note=note,
     )

@@ -123,7 +123,7 @@ class Steps:
             return m.Observed(report=replace(self._at_rest, is_disk_low=place.is_disk_low()))
         status = self._observer.status()
         listing = self._keys.listing
-        report = report_of(status, listing, place.generation())
+        report = report_of(status, listing, place)
         is_primary = report.role == "primary"
         is_late = is_primary and self.archiver.is_late()
         report = replace(report, is_archive_late=is_late, archive=self.archiver.report)

@@ -22,6 +22,7 @@ from muster.postgres.server import checks, observer, patroni
 from muster.postgres.server.place import Place, last_error
 from muster_protocol.errors import LocalError
 from muster_protocol.programs.postgres.declaration import MARKER
+from muster_protocol.programs.postgres.listing import Listing
 from muster_protocol.programs.postgres.supervision import messages as m
 
 
@@ -123,6 +124,22 @@ def test_a_postmaster_that_accepts_nobody_hangs(place: Place, monkeypatch) -> No
 def test_a_clone_that_patroni_has_not_taken_is_an_error(place: Place) -> None:
     with pytest.raises(LocalError, match="Patroni does not answer"):
         observer_of(place).reinitialize()
+
+
+@pytest.mark.parametrize(
+    ("role", "limit", "note"),
+    [
+        ("master", 60, "needs: muster postgres ctl db -- restart db n1 --force"),
+        ("master", 300, "a changed setting needs a restart"),
+        ("replica", 60, "a changed setting needs a restart"),
+    ],
+)
+def test_a_lowered_limit_names_the_restart_that_applies_it(place, role, limit, note) -> None:
+    """A restart with a switchover would keep the old limit, however often it is repeated."""
+    (place.data / "postmaster.opts").write_text('postgres "--port=5432" "--max_connections=107"')
+    config = json.dumps({"postgresql": {"parameters": {"max_connections": limit}}})
+    status = {"state": "running", "role": role, "xlog": {}, "pending_restart": True}
+    assert observer.report_of(status, Listing({"config": config}), place).note.endswith(note)
 
 
 def test_patroni_gets_no_port_and_its_log_keeps_the_last_error(place, monkeypatch) -> None:
