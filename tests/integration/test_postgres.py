@@ -464,6 +464,43 @@ def test_no_log_and_no_statistics_get_the_hash_of_a_password(tmp_path: Path) -> 
     assert "SCRAM" not in (tmp_path / "log").read_text()
 
 
+@pytest.mark.parametrize("is_new", [True, False])
+def test_defaults_for_applications_do_not_reach_the_sessions_of_patroni(place, is_new) -> None:
+    """With another DateStyle, Patroni gave no status. With serializable, it lost its standbys."""
+    pg_ctl = *AS_POSTGRES, "pg_ctl", "-l", place.runtime / "log"
+    defaults = {
+        "DateStyle": "German, DMY",
+        "default_transaction_isolation": "serializable",
+        "default_transaction_read_only": "on",
+        "statement_timeout": "1h",
+    }
+    if is_new:
+        script = (
+            "import os; from muster.postgres.server import copies, place;"
+            "database = copies.Database(generation='g', founder='n1', source='empty');"
+            "copies.enter_generation(place.Place(os.environ), database)"
+        )
+        run_tool(*AS_POSTGRES, sys.executable, "-c", script)
+    else:
+        run_tool(*AS_POSTGRES, "initdb", "--no-sync")
+    (place.data / "pg_hba.conf").write_text("local all all trust\n")
+    (place.data / "postgresql.auto.conf").write_text(
+        f"listen_addresses=''\nunix_socket_directories='{place.runtime}'\nfsync=off\n"
+        + "".join(f"{name}='{value}'\n" for name, value in defaults.items())
+    )
+    query = "".join(f"SHOW {name};" for name in defaults)
+    run_tool(*pg_ctl, "start")
+    try:
+        if not is_new:
+            repairs.set_passwords({"postgres": "1", "replicator": "2"})
+        own = run_tool(*PSQL, text=query).splitlines()
+        assert own == ["ISO, DMY", "read committed", "off", "0"]
+        others = run_tool(*PSQL, "--dbname=template1", text=query).splitlines()
+        assert others == list(defaults.values())
+    finally:
+        run_tool(*pg_ctl, "stop", "--mode=immediate")
+
+
 def test_a_consumer_that_confirms_nothing_does_not_hold_up_a_shutdown(place: Place) -> None:
     """It is stopped here. One whose target is down would also answer the server's keepalives."""
     pg_ctl = *AS_POSTGRES, "pg_ctl", "-l", place.runtime / "log"

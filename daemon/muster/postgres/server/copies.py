@@ -19,6 +19,7 @@ from typing import Final
 
 from muster.base.atomic_files import replacing, sync_directory
 from muster.postgres.server.place import PSQL, WAL_SEGMENT, Place, log, run_tool
+from muster.postgres.server.repairs import OWN_SETTINGS
 from muster_protocol.errors import LocalError
 from muster_protocol.programs.postgres.declaration import MARKER
 from muster_protocol.programs.postgres.generations import Database
@@ -39,9 +40,9 @@ def enter_generation(place: Place, database: Database) -> None:
             options = "--data-checksums", "--encoding=UTF8", "--locale=C.UTF-8", "--auth=reject"
             run_tool("initdb", "--username=postgres", *options, _emptied(place.incoming))
             # Patroni reads the timeline as this user, before it promotes a server.
-            role = "CREATE ROLE replicator LOGIN REPLICATION\n"
+            roles = f"CREATE ROLE replicator LOGIN REPLICATION{OWN_SETTINGS}"
             single = "postgres", "--single", "--exit_on_error=on"
-            run_tool(*single, "-D", place.incoming, "template1", text=role)
+            run_tool(*single, "-D", place.incoming, "template1", text=roles)
         _mark(place.incoming, database.generation)
         _move_in(place)
     else:

@@ -20,6 +20,16 @@ SESSION: Final = {
 """A repair must not wait for a standby, which may be unable to connect without it. No log and no
 statistics may get the hash of a password."""
 
+OWN_SETTINGS: Final = """
+ALTER ROLE postgres IN DATABASE postgres SET DateStyle = 'ISO';
+ALTER ROLE postgres IN DATABASE postgres SET default_transaction_isolation = 'read committed';
+ALTER ROLE postgres IN DATABASE postgres SET default_transaction_read_only = off;
+ALTER ROLE postgres IN DATABASE postgres SET statement_timeout = 0;
+"""
+"""Patroni, pg_rewind and muster work in that database, and must not depend on the defaults that an
+operator sets for the applications. Patroni cannot read other dates, and no standby runs a
+serializable transaction. It takes no options for its sessions."""
+
 SET_PASSWORDS: Final = """
 SELECT 'CREATE ROLE replicator' WHERE to_regrole('replicator') IS NULL \\gexec
 ALTER ROLE postgres PASSWORD '{postgres}';
@@ -84,7 +94,7 @@ def patient_session(place: Place) -> dict[str, str]:
 def set_passwords(passwords: Mapping[str, str]) -> None:
     salt = os.urandom(scram.SALT_BYTES)
     verifiers = {user: scram.verifier(each, salt) for user, each in passwords.items()}
-    run_sql(SET_PASSWORDS.format(**verifiers))
+    run_sql(SET_PASSWORDS.format(**verifiers) + OWN_SETTINGS)
 
 
 def set_limits() -> None:
