@@ -201,6 +201,8 @@ class Archiver:
         if role.timeline:
             state.on_spans(self._spans(coverage, tool, is_current=not role.is_stuck))
         state.on_check(coverage, time.monotonic(), wall=time.time())
+        if self._place.has_tablespaces():
+            state.on_obstacle(TABLESPACES)
 
     def _survey(
         self, state: Archiving, tool: PgBackRest, role: Role, head: c.Head | None

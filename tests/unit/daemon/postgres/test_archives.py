@@ -13,11 +13,13 @@ from muster.control.requests import Caller
 from muster.postgres.commands import repositories
 from muster.postgres.server.archiver import Archiver
 from muster.postgres.server.pgbackrest import PgBackRest
-from muster.postgres.server.place import Place
+from muster.postgres.server.place import TABLESPACES, Place
 from muster_protocol.access.rights import rights_of
 from muster_protocol.control.postgres import RepositoryResult
 from muster_protocol.errors import Refused
 from muster_protocol.programs.postgres import archives as a
+from muster_protocol.programs.postgres.coverage import Coverage
+from muster_protocol.programs.postgres.supervision.archiving import Role
 from testkit.commandline import muster
 from unit.daemon.postgres import test_databases
 from unit.daemon.postgres.test_databases import SERVER
@@ -192,3 +194,19 @@ def test_musters_archive_is_late_sooner_than_an_operators(place):
     assert not archiver.is_late()
     archiver.configure(ARCHIVE, REPOSITORY, "f" * 32)
     assert archiver.is_late()
+
+
+@pytest.mark.parametrize("has_tablespace", [False, True])
+def test_a_new_tablespace_is_a_problem_before_the_next_backup(place, monkeypatch, has_tablespace):
+    """Each restore is refused from then on, so no time may be shown as restorable."""
+    spans = (a.Span(1, None),)
+    archiver = Archiver(place)
+    monkeypatch.setattr(archiver, "_role", lambda: (Role(timeline=1), None))
+    monkeypatch.setattr(archiver, "_survey", lambda *_: Coverage())
+    monkeypatch.setattr(archiver, "_spans", lambda *_, **__: list(spans))
+    if has_tablespace:
+        (place.data / "pg_tblspc/16400").mkdir(parents=True)
+    archiver.configure(ARCHIVE, REPOSITORY, "f" * 32)
+    archiver._tick(archiver._job)
+    found = archiver.report.spans, archiver.report.backup_error
+    assert found == (((), TABLESPACES) if has_tablespace else (spans, ""))

@@ -107,6 +107,10 @@ class Archiving:
         if self._failures >= FAILURES_MIN:
             self.report = replace(self.report, error=error)
 
+    def on_obstacle(self, reason: str) -> None:
+        """After a check: the repository is whole, but these servers would refuse each restore."""
+        self.report = replace(self.report, spans=(), backup_error=reason)
+
     def on_spans(self, spans: list[Span] | None) -> None:
         newest = spans and sorted(spans, key=lambda each: each.since)[-SPANS_MAX:]
         self.report = replace(self.report, spans=None if newest is None else tuple(newest))
