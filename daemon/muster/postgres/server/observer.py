@@ -13,7 +13,7 @@ from typing import Any, Final
 from muster.postgres.server import copies
 from muster.postgres.server.place import REPLY_TIMEOUT_S, Place
 from muster_protocol.errors import LocalError
-from muster_protocol.programs.postgres.generations import CONFIG_KEY, Report, Standby
+from muster_protocol.programs.postgres.generations import Report, Standby
 from muster_protocol.programs.postgres.listing import Listing
 
 BEHIND_BYTES: Final = 256 * 2**20
@@ -21,6 +21,7 @@ BEHIND_BYTES: Final = 256 * 2**20
 meanwhile."""
 
 NEEDS_RESTART: Final = "a changed setting needs a restart"
+OWN_HBA: Final = "the setting pg_hba has no effect: use muster postgres create --allow"
 
 LIMIT_OPTION: Final = (
     r"--(max_(?:connections|locks_per_transaction|prepared_transactions|wal_senders"
@@ -84,7 +85,7 @@ def report_at_rest(place: Place) -> Report:
 def _restart_note(place: Place, listing: Listing) -> str:
     """For a primary with a changed setting. A standby cannot start with a lower limit than its
     primary, and keeps the old one when it is promoted, so `muster restart` never lowers one."""
-    wanted = (listing.content(CONFIG_KEY).get("postgresql") or {}).get("parameters") or {}
+    wanted = listing.of_postgresql("parameters") or {}
     for name, present in re.findall(LIMIT_OPTION, (place.data / "postmaster.opts").read_text()):
         if str(wanted.get(name)).isdecimal() and int(wanted[name]) < int(present):
             restart = f"muster postgres ctl {place.name} -- restart {place.name} {place.node}"
@@ -112,7 +113,7 @@ def report_of(status: dict[str, Any], listing: Listing, place: Place) -> Report:
         )
     is_primary = status["role"] in ("master", "primary")
     rows = status.get("replication", ()) if is_primary else ()
-    note = ""
+    note = OWN_HBA if is_primary and listing.of_postgresql("pg_hba") else ""
     if status.get("pending_restart"):
         note = _restart_note(place, listing) if is_primary else NEEDS_RESTART
     return Report(

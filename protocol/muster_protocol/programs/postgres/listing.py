@@ -49,6 +49,10 @@ class Listing(msgspec.Struct, frozen=True):
         """Patroni also takes words for a Boolean."""
         return str(self.content(CONFIG_KEY).get(setting)).lower() in ("true", "on", "yes", "1")
 
+    def of_postgresql(self, setting: str, default: object = None) -> Any:
+        """A setting in the section `postgresql`."""
+        return (self.content(CONFIG_KEY).get("postgresql") or {}).get(setting, default)
+
     @property
     def timing(self) -> Timing:
         config = self.content(CONFIG_KEY)
@@ -88,7 +92,7 @@ class Listing(msgspec.Struct, frozen=True):
     def slots(self, node: str, *, only_reachable: bool = False) -> list[str]:
         """The replication slots that Patroni keeps on this primary for its standbys.
         `only_reachable`: without that of a server whose key was ended early."""
-        if not (self.content(CONFIG_KEY).get("postgresql") or {}).get("use_slots", True):
+        if not self.of_postgresql("use_slots", True):
             return []
         return [
             _slot_name(host)

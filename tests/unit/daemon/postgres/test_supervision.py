@@ -142,6 +142,13 @@ def test_a_lowered_limit_names_the_restart_that_applies_it(place, role, limit, n
     assert observer.report_of(status, Listing({"config": config}), place).note.endswith(note)
 
 
+@pytest.mark.parametrize("rules", [None, ["host shop shop all reject"]])
+def test_the_status_says_that_patronis_rules_for_clients_are_ignored(place: Place, rules) -> None:
+    listing = Listing({"config": json.dumps({"postgresql": {"pg_hba": rules}})})
+    report = observer.report_of({"state": "running", "role": "master", "xlog": {}}, listing, place)
+    assert report.note == (observer.OWN_HBA if rules else "")
+
+
 def test_patroni_gets_no_port_and_its_log_keeps_the_last_error(place, monkeypatch) -> None:
     monkeypatch.setenv("PGPORT", "5442")
     script = 'echo "12:00 [7] FATAL:  port=$PGPORT" >&2; echo "LOG:  shut down" >&2; exit 3'
