@@ -30,6 +30,9 @@ ERROR_LENGTH_MAX: Final = 300
 FREE_BYTES_MIN: Final = 10 * 2**30
 """More than the WAL that a primary keeps for a standby."""
 
+FULL_BELOW_BYTES: Final = 32 * 2**20
+"""A promotion needs two new WAL segments."""
+
 ARCHIVE_DELAY_MAX_S: Final = 300.0
 """PostgreSQL retries a failed `archive_command` each minute."""
 
@@ -60,6 +63,9 @@ class Place:
     def is_disk_low(self) -> bool:
         usage = shutil.disk_usage(self.directory)
         return usage.free < min(FREE_BYTES_MIN, usage.total // 10)
+
+    def is_disk_full(self) -> bool:
+        return shutil.disk_usage(self.directory).free < FULL_BELOW_BYTES
 
     def has_tablespaces(self) -> bool:
         return any(self.data.glob("pg_tblspc/*"))

@@ -132,6 +132,7 @@ class Steps:
             listing=listing,
             runs_as_primary=is_primary or runs_as_primary(place),
             has_stamp=bool(stamps.on_disk(place)),
+            is_disk_full=place.is_disk_full(),
             patroni_version=status.get("patroni", {}).get("version", ""),
         )
 

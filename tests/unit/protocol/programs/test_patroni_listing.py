@@ -8,13 +8,25 @@ import pytest
 
 from muster_protocol.effects import DeadlineReached
 from muster_protocol.programs.postgres.generations import Database, Report
-from muster_protocol.programs.postgres.listing import Listing
+from muster_protocol.programs.postgres.listing import Listing, Timing
 from muster_protocol.programs.postgres.supervision import messages as m
 from muster_protocol.programs.postgres.supervision.machine import SupervisorMachine
 
 
 def sync(leader: str, standby: str) -> str:
     return json.dumps({"leader": leader, "sync_standby": standby})
+
+
+def effects_of(machine, event, results):
+    """Those of an event and its consequences. `results`: by the type of a step or a check."""
+    done = []
+    events = [event]
+    for each in events:
+        for effect in machine.handle(each, now=0):
+            done.append(effect)
+            if isinstance(effect, m.Step) or type(effect) in results:
+                events.append(results.get(type(effect), m.StepDone()))
+    return done
 
 
 @pytest.mark.parametrize(
@@ -97,11 +109,33 @@ def test_an_idle_primary_writes_the_wal_that_a_rewound_standby_waits_for(role, s
         m.Prepare: m.Prepared(Listing(), None),
         m.Check: m.Checked(closed_ports={}, admission=admission, replication=None),
     }
-    done = []
-    events = [DeadlineReached()]
-    for event in events:
-        for effect in machine.handle(event, now=0):
-            done.append(effect)
-            if isinstance(effect, (m.Step, m.Check)):
-                events.append(results.get(type(effect), m.StepDone()))
-    assert (m.WriteWal() in done) == writes
+    assert (m.WriteWal() in effects_of(machine, DeadlineReached(), results)) == writes
+
+
+@pytest.mark.parametrize(
+    "obstacle", ["", "has space", "serves", "paused", "no successor", "both full", "standby"]
+)
+def test_a_primary_that_has_stopped_on_a_full_disk_hands_over(obstacle):
+    """Patroni alone starts and promotes it again and again, and each time it crashes."""
+    machine = SupervisorMachine("n1", now=0)
+    values = {
+        "leader": "n2" if obstacle == "standby" else "n1",
+        "sync": sync("n1", "" if obstacle == "no successor" else "n2"),
+        "config": json.dumps({"pause": obstacle == "paused"}),
+        "members/n2": '{"state": "running"}',
+    }
+    reports = {"n2": Report(role="standby", is_disk_low=obstacle == "both full")}
+    results = {
+        m.Observe: m.Observed(
+            report=Report(role="starting"),
+            listing=Listing(values),
+            runs_as_primary=obstacle == "serves",
+            is_disk_full=obstacle != "has space",
+        ),
+        m.SendReport: m.Ordered(Database(generation="g", reports=reports), {"n1": "192.0.2.1"}),
+        m.Prepare: m.Prepared(Listing(), None),
+    }
+    events = DeadlineReached(), DeadlineReached(), m.PatroniAsked(Timing()), m.KeyChanged()
+    done = [effect for event in events for effect in effects_of(machine, event, results)]
+    kills = [each for each in done if isinstance(each, m.KillServer)]
+    assert kills == ([] if obstacle else [m.KillServer(yields=True)])

@@ -13,7 +13,8 @@ reports, and takes the steps that the reply calls for. It adds what Patroni lack
    cloned again (`standstill`). Both happen only right after a reply of the daemon, because they
    rest on what the other servers report, and never while Patroni is paused.
 5. Patroni applies no settings to a server that it cannot enter, so that one is restarted for them.
-6. Every other fault goes into the report, in PostgreSQL's words.
+6. Patroni would start a primary again and again on a full disk, so that one gives up its lead.
+7. Every other fault goes into the report, in PostgreSQL's words.
 """
 
 from __future__ import annotations
@@ -43,6 +44,8 @@ FORGETFUL_PATRONIS: Final = ("3.0.", "3.1.")
 still promote the one that it had chosen before."""
 
 OLD_COPY: Final = "its data are an old copy, so it waits for another primary"
+
+DISK_FULL: Final = "this primary has stopped on a full disk, so its standby takes over"
 
 
 class SupervisorMachine:
@@ -278,11 +281,26 @@ class SupervisorMachine:
             standstill.reset()
         if self._health.hangs and not seen.listing.is_paused:
             self._end_hung_server(now)
+        elif self._needs_relief(orders):
+            self._watchdog.kill(DISK_FULL, yields_until=now + seen.listing.timing.ttl + MARGIN_S)
         elif standstill.needs_clone:
             self._clone(now, has_two_copies="synchronous" in standbys.values())
         # A clone or a rewind brings the stamp of another host, which is replaced at once.
         elif seen.report.is_serving and (now >= self._stamp_at or not seen.has_stamp):
             self._rounds.add(m.AdvanceStamp())
+
+    def _needs_relief(self, orders: m.Ordered) -> bool:
+        """Whether this leader is down on a full disk, and its successor has free space. This cannot
+        wait for a second look, because Patroni forgets the successor at its next promotion."""
+        seen = self._seen
+        listing = seen.listing
+        is_down = seen.is_disk_full and not seen.runs_as_primary and self._watchdog.may_serve
+        if not is_down or listing.is_paused or listing.leader != self._node:
+            return False
+        return listing.has_successor(self._node) and any(
+            host != self._node and host.lower() in listing.promotable and not report.is_disk_low
+            for host, report in orders.database.reports.items()
+        )
 
     def _end_hung_server(self, now: float) -> None:
         """A leader stays away until its key would have expired. Otherwise it could take up its role

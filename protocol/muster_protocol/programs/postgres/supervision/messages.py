@@ -40,6 +40,7 @@ class Observed(Struct, frozen=True, kw_only=True):
     runs_as_primary: bool = False
     """PostgreSQL accepts clients and is no standby, by its own files."""
     has_stamp: bool = False
+    is_disk_full: bool = False
     patroni_version: str = ""
     """It is empty while Patroni does not answer."""
 
