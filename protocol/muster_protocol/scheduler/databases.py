@@ -273,6 +273,10 @@ def findings(overview: Overview, name: str, names: Names) -> Iterator[Finding]:
     elif not primary:
         text = f"{subject} has no primary{_first_fault(reports)}"
         yield NO_COMMITS, Severity.ERROR, text, cure
+    elif user := reports[primary].confirmed_by:
+        text = f"{subject} has no synchronous standby, and a replication client of {user} confirms"
+        text += " its commits: they would be lost with the primary's disk"
+        yield NO_COMMITS, Severity.ERROR, text, f"stop that client to make commits wait; {cure}"
     elif "synchronous" not in standbys.values():
         text = f"{subject} has no synchronous standby: commits wait{_first_fault(reports)}"
         yield NO_COMMITS, Severity.ERROR, text, cure

@@ -116,11 +116,13 @@ def report_of(status: dict[str, Any], listing: Listing, place: Place) -> Report:
     note = OWN_HBA if is_primary and listing.of_postgresql("pg_hba") else ""
     if status.get("pending_restart"):
         note = _restart_note(place, listing) if is_primary else NEEDS_RESTART
+    confirming = (x["usename"] for x in rows if x["sync_state"] in ("sync", "quorum"))
     return Report(
         role="primary" if is_primary else "standby",
         generation=generation,
         timeline=status.get("timeline") or 0,
         standbys={x["application_name"]: state_of(x) for x in rows if x["usename"] == "replicator"},
+        confirmed_by=next((user for user in confirming if user != "replicator"), ""),
         is_paused=is_paused,
         note=note,
     )

@@ -47,6 +47,9 @@ class Report(Record, frozen=True, kw_only=True):
     """The position of its last WAL record, while it is `waiting`."""
     standbys: dict[str, Standby] = msgspec.field(default_factory=dict)
     """The hosts that stream from this primary."""
+    confirmed_by: str = ""
+    """The user of a replication client, such as a subscriber, that confirms this primary's commits.
+    While no standby streams, Patroni lets any client do that. It needs cluster version 8."""
     is_paused: bool = False
     is_disk_low: bool = False
     is_archive_late: bool = False

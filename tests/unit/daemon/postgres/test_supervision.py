@@ -149,6 +149,15 @@ def test_the_status_says_that_patronis_rules_for_clients_are_ignored(place: Plac
     assert report.note == (observer.OWN_HBA if rules else "")
 
 
+@pytest.mark.parametrize(("sync_state", "user"), [("sync", "cdc"), ("async", "")])
+def test_a_subscriber_that_confirms_commits_is_reported(place: Place, sync_state, user) -> None:
+    """Both standbys are away, so Patroni accepts the confirmation of any replication client."""
+    row = {"usename": "cdc", "application_name": "search", "sync_state": sync_state}
+    status = {"state": "running", "role": "master", "xlog": {}, "replication": [row]}
+    report = observer.report_of(status, Listing({}), place)
+    assert (report.confirmed_by, report.standbys) == (user, {})
+
+
 def test_patroni_gets_no_port_and_its_log_keeps_the_last_error(place, monkeypatch) -> None:
     monkeypatch.setenv("PGPORT", "5442")
     script = 'echo "12:00 [7] FATAL:  port=$PGPORT" >&2; echo "LOG:  shut down" >&2; exit 3'
