@@ -17,6 +17,7 @@ import hashlib
 import itertools
 import math
 import re
+from collections.abc import Iterator
 from typing import Final
 from zoneinfo import ZoneInfo
 
@@ -65,7 +66,7 @@ def next_run(cron: str, zone: str, *, after: float, delay_s: float = 0.0) -> flo
     Errors: UsageError if no time follows from these.
     """
     try:
-        return next(_times(cron, zone, after - delay_s, is_backwards=False)).timestamp() + delay_s
+        return next(_times_after(cron, zone, after - delay_s)) + delay_s
     except CronSimError as error:
         raise UsageError(f"cron {cron!r}: {error}") from error
     except StopIteration as error:
@@ -102,7 +103,7 @@ def due(cron: str, zone: str, *, after: float, now: float, delay_s: float = 0.0)
     now = now - delay_s
     # Forwards, as the runs were planned: backwards, `cronsim` finds other times where the clocks
     # change by half an hour.
-    times = (time.timestamp() for time in _times(cron, zone, after, is_backwards=False))
+    times = _times_after(cron, zone, after)
     runs = list(itertools.islice(itertools.takewhile(lambda at: at <= now, times), MISSED_MAX + 1))
     if len(runs) <= MISSED_MAX:
         return Due(runs[-1] + delay_s, len(runs) - 1)
@@ -121,6 +122,12 @@ def run_due(program: Program, allocation: Allocation, wall: float, boot: str = "
         return Due(wall, missed=0) if boot not in ("", allocation.boot) else None
     after = max(allocation.due_wall, program.declared_wall)  # a new schedule has missed nothing
     return due(program.cron, program.zone, after=after, now=wall, delay_s=program.delay_s)
+
+
+def _times_after(cron: str, zone: str, after: float) -> Iterator[float]:
+    """From a start in the hour that comes again, `cronsim` also gives times of the first one."""
+    times = (time.timestamp() for time in _times(cron, zone, after, is_backwards=False))
+    return (time for time in times if time > after)
 
 
 def _times(cron: str, zone: str, start: float, *, is_backwards: bool) -> CronSim:

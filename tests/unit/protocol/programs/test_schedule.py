@@ -92,6 +92,13 @@ def test_a_run_is_due_also_if_a_leader_first_checks_in_the_hour_that_comes_again
     assert due("30 2 * * *", BERLIN, after=planned - HOUR, now=now) == Due(planned, missed=0)
 
 
+def test_a_job_that_is_deployed_in_the_hour_that_comes_again_does_not_repeat_its_run() -> None:
+    """It has run at the first 02:30, forty minutes ago."""
+    now = wall("2026-10-25 02:10", fold=1)
+    assert next_run("30 2 * * *", BERLIN, after=now) == wall("2026-10-26 02:30")
+    assert due("30 2 * * *", BERLIN, after=now, now=now + HOUR) is None
+
+
 @pytest.mark.parametrize("start", ["2026-10-04 01:00+10:30", "2026-04-05 01:00+11:00"])
 @pytest.mark.parametrize("cron", ["30 * * * *", "0 * * * *", "*/10 * * * *", "15 2 * * *"])
 def test_no_run_is_missed_where_the_clocks_change_by_half_an_hour(cron: str, start: str) -> None:
