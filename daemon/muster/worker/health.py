@@ -26,6 +26,13 @@ STARTUP_INTERVAL_S: Final = 1.0
 
 INTERVAL_S_MIN: Final = 0.1
 
+INTERIM_STATUS: Final = re.compile(rb"HTTP/1\.[01] 1\d\d")
+INTERIM_RESPONSES: Final = re.compile(rb"\A(%b.*?\n\r?\n)+" % INTERIM_STATUS.pattern, re.DOTALL)
+"""A server may send `103 Early Hints` before it knows whether it can answer (RFC 9110, 15.2)."""
+
+HEAD_BYTES_MAX: Final = 65_536
+"""Proxies take no longer head of a response either."""
+
 RunCommand = Callable[[tuple[str, ...], float], Awaitable[tuple[int, str]]]
 """Runs a command as the program's user, within a time. Returns its exit code and its output."""
 
@@ -143,10 +150,13 @@ async def _connect(target: str, via: Address | None) -> str:
 
 async def _status(stream: trio.abc.Stream) -> str:
     head = b""
-    while b"\n" not in head and (chunk := await stream.receive_some(4_096)):
-        head += chunk
+    while chunk := await stream.receive_some(4_096):
+        head = INTERIM_RESPONSES.sub(b"", head + chunk)
+        is_final = b"\n" in head and not INTERIM_STATUS.match(head)
+        if is_final or len(head) > HEAD_BYTES_MAX:
+            break
     status = re.match(rb"HTTP/1\.[01] (\d{3})", head)
-    if status is None:
+    if status is None or INTERIM_STATUS.match(head):
         return "its answer is not HTTP"
     return "" if status[1] < b"400" else f"it answers with status {status[1].decode()}"
 

@@ -255,6 +255,21 @@ async def test_an_http_server_with_an_error_does_not_work(serve: Callable) -> No
     assert (await first_judgement(f"http://{address}")).endswith("it answers with status 503")
 
 
+@pytest.mark.parametrize(
+    ("final", "why"),
+    [
+        (b"HTTP/1.1 200 OK\r\n\r\n", ""),
+        (b"HTTP/1.1 500 Oops\r\n\r\n", "it answers with status 500"),
+        (b"", "its answer is not HTTP"),
+    ],
+)
+async def test_early_hints_do_not_decide_a_check(serve: Callable, final: bytes, why: str) -> None:
+    """The server names its style sheets first, and only then asks its database."""
+    hints = b"HTTP/1.1 103 Early Hints\r\nLink: </%b.css>\r\n\r\n" % (b"a" * 3_000)
+    address = await serve(2 * hints + final)
+    assert await try_once(Health(target=f"http://{address}/"), TrioClock(), None) == why
+
+
 async def test_something_else_is_no_http_server(serve: Callable) -> None:
     address = await serve(b"SSH-2.0-OpenSSH_9.2\r\n")
     assert (await first_judgement(f"http://{address}")).endswith("its answer is not HTTP")
