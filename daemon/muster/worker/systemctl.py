@@ -29,6 +29,7 @@ PROPERTIES: Final = (
     "ControlGroup", "MainPID", "ControlPID", "Result", "ExecMainCode", "ExecMainStatus",
     "RemainAfterExit", "KillMode", "ConsistsOf", "TriggeredBy", "UnitFileState", "User",
     "What", "Where", "Type", "DynamicUser", "StateDirectory", "CacheDirectory", "LogsDirectory",
+    "ExecMainStartTimestampMonotonic", "StateChangeTimestampMonotonic",
 )  # fmt: skip
 
 NETWORK_TYPES: Final = frozenset((

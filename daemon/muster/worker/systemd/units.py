@@ -9,6 +9,10 @@ so the condition also counts while the worker hangs, is replaced or does not run
 with a file in `HELD`. They get no time to stop gracefully: if the kernel ended the worker, the
 lease is over, and another host is about to start them.
 
+**Crashes.** With `Restart=` and a `RestartSec=` of seconds, a unit never reaches systemd's start
+limit, and could fail on one host for ever. So the worker stops a service that waits for its restart
+after a short run, and the leader counts that failure.
+
 **Mounts** of a network end at once, whoever uses them, and although their server is dead. Those of
 a disk wait until nobody uses them, because another host could mount the same disk.
 
@@ -21,6 +25,7 @@ from __future__ import annotations
 import os
 import shlex
 import signal
+import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -77,6 +82,12 @@ Before={units}
 RESTART_GRACE_S: Final = 60.0
 """A unit that somebody else has stopped may come back within this time. Packages stop their
 service, and start it again when they are unpacked."""
+
+SHORT_RUN_S: Final = 60.0
+"""After a longer run, the leader would forget earlier failures, too."""
+
+QUICK_RESTART_S: Final = 0.3
+"""By default, systemd restarts a service after 0.1 s. Its start limit ends such a loop."""
 
 POLL_INTERVAL_S: Final = 0.5
 START_POLL_INTERVAL_S: Final = 0.2
@@ -374,6 +385,8 @@ class _Unit:
                     return properties
                 if properties["ActiveState"] == "active":
                     self.is_up.set()
+                elif not self._is_job and _keeps_failing(properties):
+                    self.ask_to_stop()
             await trio.sleep(KILL_POLL_INTERVAL_S)
             interval_s = POLL_INTERVAL_S if self.is_up.is_set() else START_POLL_INTERVAL_S
             with trio.move_on_after(interval_s):  # once `_must_die` is set, this does not wait
@@ -438,6 +451,16 @@ def _exit_status(unit: str, properties: Mapping[str, str]) -> ExitStatus:
 def _is_active(properties: Mapping[str, str]) -> bool:
     """Whether the unit runs, or is about to: systemd has a job for it, or restarts it."""
     return bool(properties["Job"]) or properties["ActiveState"] not in ("inactive", "failed")
+
+
+def _keeps_failing(properties: Mapping[str, str]) -> bool:
+    """Whether a service has failed soon after its start, and waits until systemd restarts it."""
+    if properties["SubState"] != "auto-restart" or properties["Result"] == "success":
+        return False
+    started = int(properties["ExecMainStartTimestampMonotonic"]) / 1e6  # 0: an earlier step failed
+    failed = int(properties["StateChangeTimestampMonotonic"]) / 1e6
+    is_short = not started or failed - started < SHORT_RUN_S
+    return is_short and time.monotonic() - failed > QUICK_RESTART_S
 
 
 def _has_processes(group: str) -> bool:

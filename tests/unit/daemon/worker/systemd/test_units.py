@@ -11,6 +11,7 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -551,3 +552,39 @@ async def test_a_kill_is_reported_while_the_last_output_is_awaited(systemd: Syst
         await is_finishing.wait()
         assert not is_reported.is_set()
         unit.kill()
+
+
+def waiting_for_restart(*, ran_s: float, result: str = "exit-code") -> dict[str, str]:
+    """The properties of a service with `Restart=always` whose process ended two seconds ago."""
+    ended = time.monotonic() - 2
+    return {
+        "ActiveState": "activating",
+        "SubState": "auto-restart",
+        "Result": result,
+        "ExecMainCode": "1",
+        "ExecMainStatus": "3",
+        "InvocationID": "1",
+        "ExecMainStartTimestampMonotonic": str(int((ended - ran_s) * 1e6)),
+        "StateChangeTimestampMonotonic": str(int(ended * 1e6)),
+    }
+
+
+async def test_a_service_in_a_loop_of_restarts_ends_with_its_failure(
+    systemd: Systemd, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its settings are broken on this host, and with `RestartSec=3`, systemd never gives up."""
+    instance = await started(run_of())
+    properties = {**systemctl.show(DB), **waiting_for_restart(ran_s=0.1), "ControlGroup": ""}
+
+    def stop(*argv: str) -> None:
+        assert argv == ("stop", "--no-block", DB)
+        properties.update(ActiveState="inactive", SubState="dead")
+
+    monkeypatch.setattr(systemctl, "show", lambda _: dict(properties))
+    monkeypatch.setattr(systemctl, "run", stop)
+    assert await end_of(instance) == ExitStatus(3)
+
+
+def test_systemd_restarts_a_service_after_a_long_run_or_a_clean_exit() -> None:
+    assert not units._keeps_failing(waiting_for_restart(ran_s=3_600))
+    assert not units._keeps_failing(waiting_for_restart(ran_s=1, result="success"))
