@@ -137,3 +137,54 @@ def test_a_shared_address_leaves_with_its_last_program(worker: Worker) -> None:
     leader.order(StopInstance("mail", "0", 8))
     leader.state(8, Phase.ENDED)
     assert not has_address(worker)
+
+
+LOST_LINK = f"""
+import socket, subprocess, time, types, trio, trio.testing
+from muster.base.world import TrioClock
+from muster.worker.host import addresses, held_addresses
+from muster.worker.instances import OrderedInstance
+from muster_protocol.programs.exchange import RunInstance, Task
+
+def plug(state):
+    subprocess.run(["ip", "link", "set", "eth1", state], check=True)
+    while addresses._has_link(socket.if_nametoindex("eth0")) != (state == "up"):
+        time.sleep(0.01)
+
+async def main():
+    firewall = types.SimpleNamespace(update=trio.lowlevel.checkpoint)
+    held = held_addresses.HeldAddresses(
+        addresses.Addresses(), firewall, clock=TrioClock(), logger=None
+    )
+    held._hold = lambda address: held._addresses.hold(address, boot_time + 600)
+    held._addresses.watch_conflicts = lambda *_: trio.sleep_forever()
+    instance = OrderedInstance(RunInstance("web", "0", 7, 1, Task(address="{ADDRESS}")), print)
+    has_leader = True
+
+    async def reaches_leader():
+        return has_leader
+
+    plug("up")
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(held.watch, instance, None, print, reaches_leader)
+        for state, has_leader, seconds in (
+            ("up", True, 20), ("down", True, 5), ("up", True, 20), ("down", False, 60),
+            ("down", True, 5),
+        ):
+            plug(state)
+            print(state, has_leader)
+            await trio.sleep(seconds)
+        nursery.cancel_scope.cancel()
+
+boot_time = time.clock_gettime(time.CLOCK_BOOTTIME)
+trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+"""
+
+
+def test_a_program_fails_if_its_address_has_no_link_while_the_leader_is_in_reach() -> None:
+    """The clients' cable is pulled, and the cluster has another one. A flap does not count."""
+    command = ["unshare", "--net", "sh", "-ec", NETWORK, "sh", sys.executable, "-c", LOST_LINK]
+    assert subprocess.check_output(command, text=True).splitlines() == [
+        *("up True", "down True", "up True", "down False", "down True"),
+        f"the network interface with its address {ADDRESS} has no link False",
+    ]

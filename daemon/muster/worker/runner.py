@@ -149,7 +149,8 @@ class Runner(msgspec.Struct, eq=False):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(check)
             if run.task.address:
-                nursery.start_soon(self.held_addresses.watch, instance, log, report_health)
+                watch_address = partial(self.held_addresses.watch, instance, log, report_health)
+                nursery.start_soon(watch_address, self.reaches_leader)
             status = await running.wait()
             nursery.cancel_scope.cancel()
         return status

@@ -163,6 +163,14 @@ class Addresses:
         now = time.clock_gettime(time.CLOCK_BOOTTIME)
         return held is not None and now < held.renewed_at + held.lifetime_s
 
+    def has_link(self, address: str) -> bool:
+        """Whether an address is on a device that has a link."""
+        held = self._held.get(address)
+        try:
+            return held is not None and _has_link(held.device)
+        except OSError:
+            return False  # the device is gone
+
     def drop(self, address: str) -> None:
         """Take an address away from this host."""
         held = self._held.pop(address, None)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from functools import partial
 from typing import Final
 
@@ -18,6 +18,7 @@ from muster.worker.output.logs import InstanceLog
 from muster_protocol.programs.failover import SHORT_LEASE_S
 from muster_protocol.programs.host_ports import binds_its_address
 from muster_protocol.programs.records import Task
+from muster_protocol.programs.workloads import is_address
 from muster_protocol.store.leases import LEASE_S
 from muster_protocol.types import Address
 
@@ -26,6 +27,10 @@ POLL_INTERVAL_S: Final = 0.05
 
 LIFETIME_MAX_S: Final = 30.0
 """Even in a pause, the address of a worker that has died does not stay for longer."""
+
+LINK_POLL_INTERVAL_S: Final = 1.0
+LINK_TIMEOUT_S: Final = 10.0
+"""A card that resets, or negotiates its speed again, has no link for some seconds."""
 
 
 class HeldAddresses:
@@ -113,9 +118,10 @@ class HeldAddresses:
         instance: OrderedInstance,
         log: InstanceLog,
         report_health: Callable[[str, bool], None],
+        reaches_leader: Callable[[], Awaitable[bool]],
     ) -> None:
-        """Give a running instance its address after its trial. Then report address conflicts:
-        another machine has it, too."""
+        """Give a running instance its address after its trial. Then report a lost link, and address
+        conflicts: another machine has it, too."""
         task = instance.run.task
         if not instance.may_serve.is_set():
             log.note(f"it gets the address {' and '.join(task.addresses)} once it is healthy")
@@ -144,9 +150,29 @@ class HeldAddresses:
             except OSError as error:
                 log.note(f"cannot ask for other owners of {address}: {error.strerror}")
 
+        async def watch_link(address: str) -> None:
+            await self._until_link_is_lost(address, reaches_leader)
+            report_health(f"the network interface with its address {address} has no link", False)
+
         async with trio.open_nursery() as nursery:
             for address in task.addresses:
                 nursery.start_soon(probe, address)
+                if not is_address(task):  # the leader moves that, by the checks of the hosts
+                    nursery.start_soon(watch_link, address)
+
+    async def _until_link_is_lost(
+        self, address: str, reaches_leader: Callable[[], Awaitable[bool]]
+    ) -> None:
+        """Wait until only the clients' network is cut off. If the cluster's is, too, the lease
+        decides how long the program runs."""
+        deadline = self._clock.now() + LINK_TIMEOUT_S
+        while True:
+            await self._clock.sleep(LINK_POLL_INTERVAL_S)
+            is_overdue = self._clock.now() >= deadline and await reaches_leader()
+            if self._addresses.has_link(address):
+                deadline = self._clock.now() + LINK_TIMEOUT_S
+            elif is_overdue:
+                return
 
     def _has_all(self, task: Task) -> bool:
         return all(map(self._addresses.has, task.addresses))
