@@ -131,6 +131,7 @@ class Drivers(msgspec.Struct, eq=False, kw_only=True):
 
     async def run_to_end(self, instance: OrderedInstance, log: InstanceLog) -> ExitStatus:
         """Start an instance or a member, and wait until none of its processes is left."""
+        await self.commands.refresh_groups(instance.run.task, self.clock)
         try:
             with self.environments.in_use(instance.run.name, instance.run.task):
                 async with (

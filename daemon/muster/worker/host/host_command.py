@@ -44,6 +44,8 @@ LOOKUP_RETRY_INTERVAL_S: Final = 10.0
 """How often to retry the lookup of a user or a home that was missing. Programs are checked as
 often."""
 
+GROUPS_TIMEOUT_S: Final = 1.0
+"""A directory service that hangs delays a start by this time. The earlier groups count then."""
 
 NO_SHELLS: Final = ("", "nologin", "false")
 """The shells of users who may not log in. Programs start others with $SHELL, such as ssh -J."""
@@ -79,6 +81,12 @@ class Accounts:
         or a network disk."""
         accounts = self._known.values()
         return all(account and account.directory == account.home for account in accounts)
+
+    def refresh_groups(self, name: str) -> None:
+        """Look up the groups of a user again; "": of the first one. This blocks, too."""
+        name = name or next(iter(self.allowed), "")
+        if (account := self._known.get(name)) is not None:
+            self._known[name] = replace(account, groups=tuple(os.getgrouplist(name, account.gid)))
 
     def is_root(self, task: Task) -> bool:
         """Whether a command or an agent of this task runs as root. Such a process can move to
@@ -187,6 +195,7 @@ class Commands:
         self._inherited = {name: environ[name] for name in INHERITED_VARIABLES if name in environ}
         self._secrets = secrets
         self._numbers = itertools.count()
+        self._lookups = trio.CapacityLimiter(1)
         if secrets.exists():
             shutil.rmtree(secrets)
         secrets.mkdir(mode=0o700)
@@ -203,6 +212,15 @@ class Commands:
             fresh = await trio.to_thread.run_sync(look_up, abandon_on_cancel=True)
             if self.accounts is current:  # otherwise, a reload has replaced them
                 self.accounts = fresh
+
+    async def refresh_groups(self, task: Task, clock: Clock) -> None:
+        """Call this before a start, because somebody may have changed the groups of its user."""
+        if is_host_process(task):
+            refresh = functools.partial(self.accounts.refresh_groups, task.user)
+            with clock.move_on_after(GROUPS_TIMEOUT_S):
+                await trio.to_thread.run_sync(
+                    refresh, abandon_on_cancel=True, limiter=self._lookups
+                )
 
     def close(self) -> None:
         """Delete the directory of the secret files."""

@@ -126,6 +126,18 @@ async def test_a_user_and_a_home_that_come_late_are_found(
             nursery.cancel_scope.cancel()
 
 
+async def test_a_start_has_the_present_groups_of_its_user(
+    commands: Commands, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An administrator adds the user to a group, and later removes it, while the worker runs."""
+    monkeypatch.setattr(module, "GROUPS_TIMEOUT_S", 600.0)
+    task = Task(command=("id",))
+    for groups in ((ME.pw_gid, 4711), (ME.pw_gid,)):
+        monkeypatch.setattr(os, "getgrouplist", lambda *_, groups=groups: groups)
+        await commands.refresh_groups(task, BootClock())
+        assert commands.make("web", task, task.command).account.groups == groups
+
+
 async def _starts_in(directory: str, commands: Commands) -> None:
     while True:
         with contextlib.suppress(CannotStart):
