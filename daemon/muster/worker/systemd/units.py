@@ -286,6 +286,8 @@ class _Unit:
         self._properties: Mapping[str, str] = {}
         self._group = ""
         self._where = ""
+        self._main_pid: str | None = None
+        """None unless the unit was active at the last query; "0" if it has no main process."""
         self._must_stop = trio.Event()
         self._must_die = trio.Event()
 
@@ -375,15 +377,17 @@ class _Unit:
     async def _inactive(self) -> Mapping[str, str]:
         """Wait until the unit does not run, and is not about to. Returns its properties."""
         while True:
-            if not (self.is_up.is_set() and self._is_alive()):
+            if not (self._has_main_process() and self._is_alive()):
                 properties = await self._show()
+                is_active = properties["ActiveState"] == "active"
+                self._main_pid = (properties["MainPID"] or "0") if is_active else None
                 self._group = properties["ControlGroup"]
                 self._where = properties["Where"]
                 # If the server of a killed mount is dead, systemd waits for it.
                 is_gone = self._is_mount and self._must_die.is_set() and not self._is_alive()
-                if is_gone or not _is_active(properties):
+                if is_gone or not (_is_active(properties) or await self._has_left(properties)):
                     return properties
-                if properties["ActiveState"] == "active":
+                if is_active:
                     self.is_up.set()
                 elif not self._is_job and _keeps_failing(properties):
                     self.ask_to_stop()
@@ -391,6 +395,19 @@ class _Unit:
             interval_s = POLL_INTERVAL_S if self.is_up.is_set() else START_POLL_INTERVAL_S
             with trio.move_on_after(interval_s):  # once `_must_die` is set, this does not wait
                 await self._must_die.wait()
+
+    async def _has_left(self, properties: Mapping[str, str]) -> bool:
+        """Whether an inactive unit has left processes, as `SendSIGKILL=no` allows. They are killed,
+        unless a stop is under way, which has its own deadline."""
+        if self._is_mount or not _has_processes(self._group):
+            return False
+        if not self._must_stop.is_set():
+            await self._retry(partial(systemctl.kill, self._name, properties))
+        return True
+
+    def _has_main_process(self) -> bool:
+        pid = self._main_pid
+        return pid == "0" or (pid is not None and Path("/proc", pid).exists())
 
     def _is_alive(self) -> bool:
         """A check without systemd: asking it takes a hundred times as long."""

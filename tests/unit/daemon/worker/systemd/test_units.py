@@ -588,3 +588,30 @@ async def test_a_service_in_a_loop_of_restarts_ends_with_its_failure(
 def test_systemd_restarts_a_service_after_a_long_run_or_a_clean_exit() -> None:
     assert not units._keeps_failing(waiting_for_restart(ran_s=3_600))
     assert not units._keeps_failing(waiting_for_restart(ran_s=1, result="success"))
+
+
+async def test_a_failed_service_ends_although_systemd_spares_its_other_processes(
+    systemd: Systemd, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With `SendSIGKILL=no`, a child that ignores SIGTERM outlives the crashed main process."""
+    instance = await started(run_of())
+    events = systemd.directory / "groups/left/cgroup.events"
+    events.parent.mkdir()
+    events.write_text("populated 1\n")
+    main = await trio.lowlevel.open_process(["cat"], stdin=subprocess.PIPE)
+    properties = {**systemctl.show(DB), "ControlGroup": "/left", "MainPID": str(main.pid)}
+    monkeypatch.setattr(systemctl, "show", lambda _: dict(properties))
+    monkeypatch.setattr(systemctl, "kill", lambda *_: events.write_text("populated 0\n"))
+
+    async def crash() -> None:
+        await instance.is_up.wait()
+        await main.stdin.aclose()
+        await main.wait()
+        properties.update(
+            ActiveState="failed", Result="exit-code", ExecMainCode="1", ExecMainStatus="3"
+        )
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(crash)
+        assert await end_of(instance) == ExitStatus(3)
+    assert events.read_text() == "populated 0\n"
