@@ -23,6 +23,7 @@ from muster.worker.groups.parents import Parent
 from muster.worker.host.disk_probe import DiskProbe
 from muster.worker.host.held_addresses import HeldAddresses
 from muster.worker.host.host_command import Commands, ProcessSpec
+from muster.worker.host.needed_mounts import watch_mounts
 from muster.worker.host.processes import Processes, RunningCommand
 from muster.worker.instances import CannotStart, ExitStatus, OrderedInstance, RunningInstance
 from muster.worker.output.logs import InstanceLog
@@ -148,6 +149,7 @@ class Runner(msgspec.Struct, eq=False):
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(check)
+            nursery.start_soon(watch_mounts, run.task.mounts, self.clock, report_health)
             if run.task.address:
                 watch_address = partial(self.held_addresses.watch, instance, log, report_health)
                 nursery.start_soon(watch_address, self.reaches_leader)
