@@ -18,6 +18,7 @@ from muster.volumes import replica
 from muster.volumes.channel import Data, Record
 from muster.volumes.files import Volume, space_of
 from muster.volumes.metadata import VolumeMetadata
+from muster.volumes.reservation import PATH_BYTES
 from muster.volumes.snapshot import Snapshots
 from muster_protocol.errors import LocalError, UsageError
 from muster_protocol.health.signs import format_value
@@ -77,7 +78,7 @@ class _Batches:
 
     def put(self, record: Record) -> None:
         self._records.append(record)
-        self._bytes += len(record.data) if isinstance(record, Data) else replica.PATH_BYTES
+        self._bytes += len(record.data) if isinstance(record, Data) else PATH_BYTES
         if self._bytes >= BATCH_BYTES:
             self.write()
 

@@ -205,7 +205,7 @@ class Receiver:
         if in_place:
             write(in_place[0], records, in_place[1:], self._heartbeat)
         else:
-            store_snapshot(metadata, records, lambda: channel.end)
+            store_snapshot(metadata, records, lambda: channel.end, self._heartbeat)
         end = channel.end
         if end.is_precopy:
             self._reply()

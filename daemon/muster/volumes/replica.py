@@ -22,6 +22,7 @@ import grp
 import itertools
 import os
 import pwd
+import shutil
 import struct
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -37,15 +38,13 @@ from muster.volumes.channel import Data, End, PathMetadata, Record
 from muster.volumes.files import ACLS, TOP, Volume, acl_value, attributes_of, owner_number, top_of
 from muster.volumes.metadata import VolumeMetadata, VolumeState
 from muster.volumes.progress import with_progress
+from muster.volumes.reservation import PATH_BYTES, growth_bytes, has_inodes, upwards
 from muster_protocol.base.wire.framing import Decoder, encode
 from muster_protocol.errors import LocalError, RemoteError, StorageCorrupt
 from muster_protocol.programs.records import LIVE, VolumeVersion
 
 HEADER_BYTES: Final = 256
 """A journal begins with a line of this length: the `VolumeState` of the volume after it."""
-
-PATH_BYTES: Final = 4096
-"""The space that a path needs at most, besides its data."""
 
 _RECORD: Final[Decoder[Record]] = Decoder(Record)
 _HEAD: Final = struct.Struct("<IQ")
@@ -60,7 +59,10 @@ _PUNCH_HOLE: Final = 3
 
 
 def store_snapshot(
-    metadata: VolumeMetadata, records: Iterable[Record], end: Callable[[], End]
+    metadata: VolumeMetadata,
+    records: Iterable[Record],
+    end: Callable[[], End],
+    on_progress: Callable[[], None] = lambda: None,
 ) -> None:
     """Write a snapshot to the journal. Once this returns, it survives a power cut, and its space in
     the files is reserved. `end`: gives its end once `records` are over. If they were no snapshot,
@@ -71,16 +73,23 @@ def store_snapshot(
     """
     part = metadata.path / "part"
     reserved_bytes = PATH_BYTES  # for the next file `mark`
-    with part.open("wb", buffering=channel.BATCH_BYTES) as file:
+    names = 0
+    with part.open("w+b", buffering=channel.BATCH_BYTES) as file:
         file.write(bytes(HEADER_BYTES))
         for record in records:
             body = encode(record)
             file.write(_HEAD.pack(len(body), xxhash.xxh3_64_intdigest(body)) + body)
             reserved_bytes += len(body) if isinstance(record, Data) else PATH_BYTES
+            names += not isinstance(record, Data)
         if end().is_precopy:
             part.unlink()
             return
-        os.posix_fallocate(file.fileno(), file.tell(), reserved_bytes)
+        file.flush()
+        length = file.tell()
+        volume = Volume(*metadata.directories)
+        if reserved_bytes > shutil.disk_usage(part).free or not has_inodes(volume, names):
+            reserved_bytes = PATH_BYTES + growth_bytes(volume, _records(file, on_progress))
+        os.posix_fallocate(file.fileno(), length, reserved_bytes)
         file.seek(0)
         check_is_newer(metadata, end())
         state = VolumeState(mark=end().mark, wall=end().wall, more=metadata.more)
@@ -135,7 +144,7 @@ def apply(metadata: VolumeMetadata, on_progress: Callable[[], None] = lambda: No
         needed = (
             record
             for number, record in enumerate(_records(file, on_progress))
-            if all(removed_at.get(path, 0) <= number for path in _upwards(record.path))
+            if all(removed_at.get(path, 0) <= number for path in upwards(record.path))
         )
         write(metadata.directory, needed, metadata.directories[1:], on_progress)
     metadata.write(state)
@@ -151,12 +160,6 @@ def _records(file: IO[bytes], on_progress: Callable[[], None]) -> Iterator[Recor
             raise StorageCorrupt("a snapshot from another host is damaged")
         on_progress()
         yield _RECORD.decode(body)
-
-
-def _upwards(path: bytes) -> Iterator[bytes]:
-    while path:
-        yield path
-        path = path.rpartition(b"/")[0]
 
 
 def write(

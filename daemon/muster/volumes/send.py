@@ -42,7 +42,8 @@ from muster.volumes.messages import (
     source_of,
 )
 from muster.volumes.metadata import VolumeMetadata
-from muster.volumes.replica import PATH_BYTES, replay_journal
+from muster.volumes.replica import replay_journal
+from muster.volumes.reservation import PATH_BYTES
 from muster.volumes.scrub import Scrub
 from muster.volumes.seal import Seal
 from muster.volumes.snapshot import CONVERT, OverLimit, Snapshots, trusted_stamps

@@ -271,6 +271,35 @@ def test_a_full_disk_keeps_the_old_snapshot(small_disk, connect):
 
 
 @needs_mounts
+@pytest.mark.parametrize("before", [(), (Gone(b"a"),)], ids=["overwritten", "replaced"])
+def test_space_for_two_copies_takes_a_rewritten_volume(small_disk, connect, before):
+    """A database is vacuumed, so all of its blocks change."""
+    sender = connect(small_disk / "wiki")
+    sender.offer(3)
+    sender.send(VolumeVersion(3, 1), TOP, *file(b"a", bytes([1]) * 1_700_000))
+    sender.send(VolumeVersion(3, 2), *before, *file(b"a", bytes([2]) * 1_700_000))
+    sender.close()
+    assert sender.error is None
+    assert (small_disk / "wiki/a").read_bytes() == bytes([2]) * 1_700_000
+
+
+@needs_mounts
+def test_a_disk_without_inodes_keeps_the_old_snapshot(small_disk, connect):
+    """The disk has free space, but not for so many files."""
+    subprocess.run(["mount", "-o", "remount,nr_inodes=50", small_disk], check=True)
+    sender = connect(small_disk / "wiki")
+    sender.offer(3)
+    old = [File(b"old%d" % number, 0, FACTS) for number in range(30)]
+    sender.send(VolumeVersion(3, 1), TOP, *old)
+    sender.send(VolumeVersion(3, 2), *old)  # these need no further inodes
+    with pytest.raises(RefusedError, match="No space left on device"):
+        sender.send(VolumeVersion(3, 3), *(File(b"%d" % number, 0, FACTS) for number in range(30)))
+    sender.close()
+    assert look(small_disk / "wiki").mark == VolumeVersion(3, 2)
+    assert len(list((small_disk / "wiki").iterdir())) == 30
+
+
+@needs_mounts
 def test_a_snapshot_that_was_confirmed_has_its_space(small_disk):
     metadata = VolumeMetadata(small_disk / "wiki")
     metadata.path.mkdir()
