@@ -20,6 +20,7 @@ from muster.base.process_tree import Source
 from muster.node.commands.local_cluster import wait_for
 from muster.volumes.messages import MESSAGE_BYTES_MAX, REPORTS, Begin, Report, TakeSnapshot
 from muster_protocol.programs.records import LIVE, NO_MARK, VolumeVersion
+from testkit.volumes import prepare
 
 pytestmark = [pytest.mark.integration, pytest.mark.root]
 
@@ -94,7 +95,7 @@ class Link:
 def link(tmp_path) -> Iterator[Link]:
     for name in ("original", "copy"):
         (tmp_path / f".{name}.muster").mkdir(mode=0o700)
-    (tmp_path / "original").mkdir()
+    prepare([tmp_path / "original"], term=TERM)  # as the worker does before a start
     with contextlib.ExitStack() as stack:
         yield Link(stack, tmp_path / "original", tmp_path / "copy")
 

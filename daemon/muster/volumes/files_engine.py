@@ -83,6 +83,7 @@ class FilesEngine(Engine):
     ) -> Iterator[tuple[Sequence[Path], float]]:
         metadata = self.metadata
         if source is not None:
+            metadata.check_not_hidden(at_least)
             with live_snapshot(metadata, source, is_numeric=self.begin.is_numeric) as snapshot:
                 yield snapshot
             return

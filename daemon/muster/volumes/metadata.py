@@ -173,6 +173,16 @@ class VolumeMetadata:
                     yield
                     return  # otherwise, a pre-copy has replaced the directory during the wait
 
+    def check_not_hidden(self, at_least: VolumeVersion) -> None:
+        """The paths must still lead to the volume that was `opened`, and that a program has got. A
+        disk that is mounted late may have an older one. Errors: LocalError."""
+        named = VolumeMetadata(*self.directories)
+        pairs = zip(self.names, self.paths, strict=True)
+        is_same = all(name.exists() and name.samefile(path) for name, path in pairs)
+        if not is_same or named.read().mark < at_least:
+            reason = f"{self.directory} is no longer the directory in which the program began"
+            raise LocalError(f"{reason}: undo the mount, unmount or rename above it")
+
     def free_bytes(self) -> int:
         """The free space of the volume's file systems."""
         disks = {path.stat().st_dev: shutil.disk_usage(path).free for path in self.paths}

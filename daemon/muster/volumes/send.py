@@ -47,7 +47,7 @@ from muster.volumes.reservation import PATH_BYTES
 from muster.volumes.scrub import Scrub
 from muster.volumes.seal import Seal
 from muster.volumes.snapshot import CONVERT, OverLimit, Snapshots, trusted_stamps
-from muster_protocol.errors import Refused, RemoteError, UsageError
+from muster_protocol.errors import LocalError, Refused, RemoteError, UsageError
 from muster_protocol.programs.exchange import FinalStep
 from muster_protocol.programs.reasons import Code
 from muster_protocol.programs.records import LIVE, NO_MARK, VolumeVersion
@@ -206,11 +206,23 @@ class Sender:
 
     def _send(self, mark: VolumeVersion, source: str | int = "") -> float:
         """Send a snapshot. Returns its pause. Errors: also UsageError."""
+        self._check_not_hidden()
         self._is_in_turn = True
         wall, pause_s = self._snapshots.take(source_of(source), self._metadata.paths)
+        self._check_not_hidden()
         self._request(End(mark, wall, self._snapshots.size_bytes))
         self._is_in_turn = False
         return pause_s
+
+    def _check_not_hidden(self) -> None:
+        """Other files must not replace the replica. Errors: UsageError."""
+        begin = self._begin
+        try:
+            self._metadata.check_not_hidden(
+                NO_MARK if begin.hands_over else VolumeVersion(begin.term, 0)
+            )
+        except LocalError as error:
+            raise UsageError(str(error)) from error
 
     def _snapshot_or_precopy(self, order: TakeSnapshot) -> None:
         """Errors: also UsageError. OverLimit is raised even after a successful pre-copy."""

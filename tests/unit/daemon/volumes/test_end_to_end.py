@@ -19,6 +19,7 @@ from muster.volumes.metadata import VolumeMetadata
 from muster.volumes.replica import replay_journal
 from muster_protocol.programs.records import NO_MARK, VolumeVersion
 from testkit.snapshots import change, view
+from testkit.volumes import prepare
 
 BEGIN = Begin(term=3, key=bytes(32), users=("root", "daemon", "bin"))
 
@@ -45,8 +46,7 @@ def test_a_replica_is_complete_whenever_its_receiver_dies(tmp_path: Path, seed: 
     random = Random(seed)
     source = tmp_path / "source"
     metadata = VolumeMetadata(tmp_path / "copy")
-    source.mkdir()
-    source.with_name(".source.muster").mkdir()
+    prepare([source], term=BEGIN.term)  # as the worker does before a start
     change(source, random, 30)
     views = {}
     number = 0

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 
 import pytest
 
@@ -187,3 +188,26 @@ def test_an_appended_directory_and_a_folder_from_an_image_are_replicated(hosts, 
     with a.to(b, 2) as connection:
         connection.snapshot()
     assert {(0, "etc/setting"), (2, "setting")} <= b.exported().keys()
+
+
+@pytest.mark.parametrize("connects_again", [False, True])
+def test_a_disk_that_is_mounted_late_does_not_replace_the_replica(tmp_path, connects_again):
+    """The program began without that disk, which has the volume of an earlier start."""
+    with three_hosts(tmp_path, "") as (a, b, _):
+        above = a.data.parent
+        a.prepare(1)
+        (a.data / "file").write_text("old")
+        shutil.copytree(above, tmp_path / "disk")
+        a.prepare(2, base=FINAL)
+        (a.data / "file").write_text("new")
+        with a.to(b, 2) as connection:
+            connection.snapshot()
+            above.rename(tmp_path / "hidden")
+            (tmp_path / "disk").rename(above)
+            if not connects_again:
+                report = connection.snapshot()
+        if connects_again:
+            with a.to(b, 2) as connection:
+                report = connection.snapshot()
+        assert "no longer the directory in which the program began" in report.why_not
+        assert (b.data / "file").read_text() == "new"
