@@ -11,6 +11,7 @@ import contextlib
 import os
 from collections.abc import Iterator, Sequence
 from pathlib import Path, PurePosixPath
+from typing import Final
 
 from muster.base import libc
 from muster.volumes import folders
@@ -21,6 +22,10 @@ from muster.volumes.btrfs.engine import BtrfsEngine
 from muster.volumes.btrfs.store import Store
 from muster_protocol.errors import LocalError
 from muster_protocol.volumes.archives import ArchiveWanted
+
+SQLITE_HEADER: Final = b"SQLite format 3\0"
+SQLITE_SUFFIXES: Final = ("-wal", "-shm", "-journal")
+"""SQLite applies the log that it finds beside a database, even one of another moment."""
 
 
 def restore(engine: BtrfsEngine, request: ArchiveWanted) -> Path | None:
@@ -62,22 +67,39 @@ def _restore_path(
     missing = _first_missing(store.live, path)
     target = missing or path
     aside = None
+    logs = _sqlite_logs(source, path)
+    old_logs = [each for each in logs if _first_missing(store.live, each) is None]
+    new_logs = [each for each in logs if _first_missing(source, each) is None]
+    replaced = old_logs if missing else [path, *old_logs]
     with contextlib.ExitStack() as stack:
-        if missing is None:
+        if replaced:
             # A rename cannot leave a subvolume. In a snapshot, nobody can swap a folder for a link.
             present, _, _ = store.take(catalog, None)
             aside = store.new_aside()
             aside.mkdir(mode=0o700)
-            _copy(store.path_of(present), path, aside)
+            _copy(store.path_of(present), replaced, aside)
         scratch, _ = stack.enter_context(engine.scratch())
-        _copy(source, path, scratch)
+        _copy(source, [path, *new_logs], scratch)
         subvolumes.sync(store.top)
         if len(target.parts) == 1:  # a mount would go on showing the replaced directory
             stack.enter_context(_unbound(store))
         with folders.opened(store.live, target.parent) as parent:
+            for log in old_logs:
+                os.unlink(log.name, dir_fd=parent)
             _rename(scratch / target, parent, target.name, 0 if missing else RENAME_EXCHANGE)
+            for log in new_logs if target == path else ():  # otherwise, its folder has brought them
+                _rename(scratch / log, parent, log.name, 0)
     subvolumes.sync(store.top)
-    return aside / path if aside else None
+    return aside / replaced[0] if aside else None
+
+
+def _sqlite_logs(snapshot: Path, path: PurePosixPath) -> list[PurePosixPath]:
+    """The files that may belong to a path, if it is an SQLite database."""
+    if (snapshot / path).is_symlink() or not (snapshot / path).is_file():
+        return []
+    with (snapshot / path).open("rb") as file:
+        is_database = file.read(len(SQLITE_HEADER)) == SQLITE_HEADER
+    return [path.with_name(path.name + each) for each in SQLITE_SUFFIXES if is_database]
 
 
 def existing_path(
@@ -115,11 +137,11 @@ def _first_missing(subvolume: Path, path: PurePosixPath) -> PurePosixPath | None
     return None
 
 
-def _copy(snapshot: Path, path: PurePosixPath, to: Path) -> None:
-    """Copy a path with its parent folders, and with all owners and attributes. Symbolic links are
+def _copy(snapshot: Path, paths: Sequence[PurePosixPath], to: Path) -> None:
+    """Copy paths with their parent folders, and with all owners and attributes. Symbolic links are
     copied as links. btrfs refuses a reflink if only one of the two files has checksums."""
     options = "--archive", "--parents", "--reflink=auto"
-    tools.run("env", "--chdir", snapshot, "cp", *options, "--", str(path), to)
+    tools.run("env", "--chdir", snapshot, "cp", *options, "--", *map(str, paths), to)
 
 
 def _rename(source: Path, folder: int, name: str, flags: int) -> None:

@@ -111,6 +111,27 @@ def test_a_restore_replaces_a_folder_with_protected_files(hosts):
     assert (log.read_text(), a.kept_aside("log")) == ("old", ["new"])
 
 
+@pytest.mark.parametrize("was_open", [False, True])
+def test_a_restored_sqlite_file_gets_the_log_of_its_own_moment(hosts, was_open):
+    """A newer log would bring the deleted rows back, or damage the database."""
+    a = hosts[0]
+    a.rules = replace(a.rules, keep=(24, 0))
+    database = a.data / "app.db"
+    log = a.data / "app.db-wal"
+    database.write_bytes(b"SQLite format 3\0old")
+    if was_open:
+        log.write_text("old")
+    tend(a)
+    log.write_text("new")
+    (snapshot,) = top_of(a).glob("snapshots/*")
+    task = Task(data=str(a.data), more_data=(str(a.directories[1]),))
+    request = ArchiveWanted("restore", "app", 1, task, snapshot=snapshot.name, path="app.db")
+    with a.stored() as engine:
+        restore.restore(engine, request)
+    assert [each.read_text() for each in a.data.glob("app.db-*")] == ["old"] * was_open
+    assert a.kept_aside("app.db-wal") == ["new"]
+
+
 def test_an_image_that_cannot_be_mounted_has_a_fix(hosts):
     a = hosts[0]
     a.reboot()
