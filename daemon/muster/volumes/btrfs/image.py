@@ -47,8 +47,9 @@ SECOND_COPY_MARGIN: Final = 0.2
 """An image grows for a second copy when only this fraction is free, before pruning would begin."""
 
 _MIB: Final = 2**20
+_UUID_OFFSET: Final = 0x10020
 _LABEL_OFFSET: Final = 0x1012B
-"""The position of the label in the first superblock."""
+"""The positions of the file system's id and label in the first superblock."""
 
 
 def why_no_image(directory: Path, size_bytes: int) -> str:
@@ -97,6 +98,11 @@ class Image:
         expected = NOCOW_LABEL.encode() + b"\0"
         with self.file.open("rb") as file:
             return os.pread(file.fileno(), len(expected), _LABEL_OFFSET) == expected
+
+    def is_other_mounted(self) -> bool:
+        """Whether another image is mounted in its place: one that a later mount hides."""
+        device = device_at(self.top)
+        return bool(device) and _uuid_of(Path(device)) != _uuid_of(self.file)
 
     def mount(self) -> None:
         """Mount it, unless it is mounted."""
@@ -154,6 +160,11 @@ class Image:
             limit = device.parent.parent / "devinfo/1/scrub_speed_max"
             if os.access(limit, os.W_OK):
                 limit.write_text(str(int(bytes_per_s)))
+
+
+def _uuid_of(image: Path) -> bytes:
+    with image.open("rb") as file:
+        return os.pread(file.fileno(), 16, _UUID_OFFSET)
 
 
 def _write_in_place(path: Path) -> None:

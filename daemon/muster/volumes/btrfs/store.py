@@ -71,6 +71,9 @@ class Store:
                 mounting.release(self.top)  # somebody has deleted a mounted image
                 self.save(Catalog(new_id(), scrubbed_wall=time.time()))
                 self.image.create(self.rules.size_bytes, nocow=self.rules.nocow)
+            if self.image.is_other_mounted():  # this catalog would not know its snapshots
+                fix = "unmount that disk, or drain this host and restart muster-worker"
+                raise LocalError(f"a disk was mounted over {self.metadata.name} in use: {fix}")
             try:
                 self.image.mount()
             except LocalError as error:

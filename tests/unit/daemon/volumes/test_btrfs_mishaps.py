@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from muster.node.commands.local_cluster import wait_for
 from muster.volumes.btrfs import restore, subvolumes, tools
 from muster.volumes.btrfs.upkeep import Upkeep
+from muster.volumes.folders import folder_of
 from muster_protocol.errors import LocalError
 from muster_protocol.programs.records import Task
 from muster_protocol.volumes.archives import ArchiveWanted
@@ -157,3 +158,16 @@ def test_a_replica_that_was_copied_to_another_host_gets_increments_on_both(hosts
     with b.stored() as on_b, c.stored() as on_c:
         snapshots = [*on_b.store.catalog().snapshots, *on_c.store.catalog().snapshots]
     assert len({each.lineage for each in snapshots}) == 1  # a full copy begins a new one
+
+
+def test_the_image_of_a_disk_that_is_mounted_late_is_not_taken_for_the_one_in_use(hosts):
+    a, b, _ = hosts
+    b.prepare(1)
+    folder = folder_of(a.data)
+    hidden = folder.rename(folder.with_name("hidden"))
+    folder_of(b.data).rename(folder)
+    with pytest.raises(LocalError, match="a disk was mounted over"):
+        a.look()
+    folder.rename(folder_of(b.data))
+    hidden.rename(folder)
+    assert a.look().exists
