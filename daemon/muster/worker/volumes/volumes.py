@@ -11,10 +11,11 @@ import array
 import contextlib
 import functools
 import hashlib
+import itertools
 import math
 import os
 import socket
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -62,7 +63,7 @@ from muster_protocol.programs.exchange import (
 )
 from muster_protocol.programs.reasons import Code, Plain, Reason
 from muster_protocol.programs.records import LIVE, DataRules, Task
-from muster_protocol.programs.rules.paths import container_mounts
+from muster_protocol.programs.rules.paths import container_mounts, overlap
 from muster_protocol.programs.wording import say
 from muster_protocol.types import NodeId
 from muster_protocol.worker.checks import FIT_INTERVAL_S
@@ -163,7 +164,7 @@ class Volumes:
             self._end_transfers(name)
             self._update(name, None)
             del self._checks[name]
-        if reason := self._why_not_here(check.task):
+        if reason := self._why_not_here(check.task) or await self._why_in_use(check):
             return Plain(reason)
         before = self._disks.error(name)
         image = top_of(check.task.data, self.section.data_below)
@@ -248,6 +249,19 @@ class Volumes:
             if not any(path.is_relative_to(allowed) for allowed in self.section.data):
                 return not_allowed(directory, "data", self.section.data)
         return ""
+
+    async def _why_in_use(self, check: CheckProgram) -> str:
+        """The leader compares the names of directories. Only a host knows where its links lead."""
+        below = self.section.data_below
+        in_use = {
+            name: [below + directory for directory in each.task.volume]
+            for name, each in self._checks.items()
+            if name in self._running or name in self._receiving
+        }
+        if check.name in in_use or not in_use:
+            return ""
+        find = functools.partial(_same_directory, self.paths(check.task), in_use)
+        return await trio.to_thread.run_sync(find, abandon_on_cancel=True)
 
     def paths(self, task: Task) -> tuple[str, ...]:
         """The directories of a program on this host. Errors: LocalError if one is not allowed."""
@@ -588,3 +602,12 @@ async def receive_socket(stream: trio.SocketStream) -> socket.socket:
         raise trio.BrokenResourceError("the daemon has sent no socket")
     descriptors.frombytes(ancillary[0][2])
     return socket.socket(fileno=descriptors[0])
+
+
+def _same_directory(volume: Sequence[str], in_use: Mapping[str, Sequence[str]]) -> str:
+    """Name a program that has one of these directories under another path; "" if none has."""
+    for name, others in in_use.items():
+        for ours, theirs in itertools.product(volume, others):
+            if not overlap(ours, theirs) and overlap(*map(os.path.realpath, (ours, theirs))):
+                return f"{name} has its data in {theirs}, and {ours} leads there too"
+    return ""

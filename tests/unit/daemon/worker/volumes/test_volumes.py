@@ -190,6 +190,23 @@ async def test_what_receives_a_volume_ends_before_the_program_starts(host: Host)
     await host.run(live, DataOrder())
 
 
+async def test_a_link_does_not_give_a_volume_to_a_second_program(host: Host) -> None:
+    """A parent directory has two names, so the leader sees two volumes."""
+    (host.directory / "srv/link").symlink_to(".")
+    (host.directory / "srv/other").mkdir()
+    (host.directory / "srv/other/answers").write_text("{}")
+    assert await host.volumes.inspect(CheckProgram("wiki", 1, host.task)) == ""
+
+    async def live() -> ExitStatus:
+        alias = CheckProgram("alias", 1, replace(host.task, data="/srv/link/wiki"))
+        assert str(await host.volumes.inspect(alias)).startswith("wiki has its data in ")
+        other = CheckProgram("other", 1, replace(host.task, data="/srv/link/other"))
+        assert await host.volumes.inspect(other) == ""
+        return ExitStatus(0)
+
+    await host.run(live, DataOrder())
+
+
 async def test_a_program_whose_volume_is_not_ready_does_not_start(host: Host) -> None:
     host.answers(prepare={"why_not": "the disk is full"})
     unused: Any = None
