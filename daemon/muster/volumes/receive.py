@@ -18,12 +18,13 @@ from typing import Final
 from msgspec.structs import replace
 
 from muster.base.files import NO_SPACE
+from muster.base.mounts import mounts
 from muster.volumes import channel as wire
 from muster.volumes import precopy
 from muster.volumes.channel import Channel, End, Record
 from muster.volumes.files import Volume, acl_value
 from muster.volumes.manifest import Contents, Manifest
-from muster.volumes.messages import HEARTBEAT_INTERVAL_S, Report, reason
+from muster.volumes.messages import HEARTBEAT_INTERVAL_S, Report, printable, reason
 from muster.volumes.metadata import VolumeMetadata, VolumeState
 from muster.volumes.replica import check_is_newer, owner_of, replay_journal, store_snapshot, write
 from muster.volumes.scrub import Scrub
@@ -71,6 +72,7 @@ class Receiver:
 
     def run(self) -> None:
         precopy.discard_locked(self._metadata, self._heartbeat)
+        self._check_no_mounts()
         self._admit()
         self._last_ctime = self._last_change()[0]
         self._report(self._metadata.inspect(on_progress=self._heartbeat))
@@ -161,6 +163,14 @@ class Receiver:
         for directory in metadata.directories:
             directory.mkdir(mode=0o700, exist_ok=True)
 
+    def _check_no_mounts(self) -> None:
+        """A bind mount has the device of the replica, but its files belong to somebody else, and a
+        snapshot would delete them. Errors: LocalError."""
+        below = tuple(f"{os.path.realpath(each)}/" for each in self._metadata.directories)
+        for path in (each.path for each in mounts() if each.path.startswith(below)):
+            name = printable(os.fsencode(path))
+            raise LocalError(f"{name} is a mount point in the replica: unmount it there")
+
     def _may_overwrite(self, present: VolumeState) -> bool:
         """Whether this volume has nothing that its version does not stand for."""
         if present.more != self._metadata.more:
@@ -196,6 +206,7 @@ class Receiver:
         self._checked = None
         if is_last:
             set_priority(is_awaited=True)
+        self._check_no_mounts()
         if self._last_ctime is not None:
             changed, path = self._last_change()
             if changed != self._last_ctime:

@@ -300,6 +300,24 @@ def test_a_disk_without_inodes_keeps_the_old_snapshot(small_disk, connect):
 
 
 @needs_mounts
+def test_a_snapshot_deletes_nothing_behind_a_bind_mount_in_the_replica(small_disk, connect):
+    """This host shows one of its own folders inside the volume's directory."""
+    sender = connect(small_disk / "wiki")
+    sender.offer(3)
+    sender.send(VolumeVersion(3, 1), TOP, Directory(b"up", TOP.meta))
+    sender.close()
+    (small_disk / "own").mkdir()
+    (small_disk / "own/file").touch()
+    subprocess.run(["mount", "--bind", small_disk / "own", small_disk / "wiki/up"], check=True)
+    try:
+        with pytest.raises(RefusedError, match="wiki/up is a mount point in the replica"):
+            connect(small_disk / "wiki").offer(3)
+    finally:
+        subprocess.run(["umount", small_disk / "wiki/up"], check=True)
+    assert (small_disk / "own/file").exists()
+
+
+@needs_mounts
 def test_a_snapshot_that_was_confirmed_has_its_space(small_disk):
     metadata = VolumeMetadata(small_disk / "wiki")
     metadata.path.mkdir()
