@@ -19,6 +19,7 @@ import contextlib
 import contextvars
 import functools
 import inspect
+import logging
 import typing
 from collections.abc import Awaitable, Callable, Coroutine
 from types import SimpleNamespace
@@ -29,6 +30,7 @@ from msgspec.structs import replace
 
 from muster.client import _spans
 from muster.client.errors import RequestError
+from muster.runtime._arguments import copied
 from muster_protocol.agents import offsets, values
 from muster_protocol.agents.call_failures import REASONS, BrokenTurn, CallFailed, Unsavable
 from muster_protocol.agents.entries import TooLarge
@@ -75,7 +77,7 @@ async def step(name: str, function: Callable[..., Any], /, *args: Any, **params:
     - `function`: `async`, or a plain one that does not block. Its return annotation gives the saved
       result its type; without one, structs come back as dicts.
     - The arguments must be serializable, and the same in each attempt. Bind anything else, such as
-      a connection, with `functools.partial`.
+      a connection, with `functools.partial`. The function gets copies, so return what it changes.
 
     A step that was interrupted runs again, so give `muster.step_key()` to the service that it asks.
     A `Refused` is saved like a result. Any other error fails the attempt, even if you catch it.
@@ -203,7 +205,7 @@ class Attempt:
             raise
         saved = self._saved.get(name)
         if saved is None or not saved.has_ended:
-            work = functools.partial(function, *args, **params)
+            work = functools.partial(_called, name, function, copied((args, params)), arguments)
             task = asyncio.create_task(self._execute(name, arguments, work, kind, is_retriable))
             self._tasks[task] = None
             task.add_done_callback(self._step_ended)
@@ -328,12 +330,27 @@ def _is_answer(error: BaseException | None) -> bool:
     return error is None or is_own_refusal(error)
 
 
-async def _ended(name: str, begun: SavedStep, work: Callable[[], Any], kind: Any) -> SavedStep:
-    """Call the function of a step. Errors: those that are not saved."""
+async def _called(name: str, function: Callable[..., Any], copies: Any, arguments: str) -> Any:
+    """Call the function of a step with copies of its arguments, whose digest is `arguments`. A rerun
+    would lack what it does to the turn's own objects."""
+    args, params = copies
+    result = function(*args, **params)
+    if inspect.isawaitable(result):
+        result = await result
     try:
-        result = work()
-        if inspect.isawaitable(result):
-            result = await result
+        has_changed = digest(copies) != arguments
+    except (TypeError, ValueError, CannotEncode):
+        has_changed = True
+    if has_changed:
+        text = "step %s has changed its arguments, which are copies: return what the turn needs"
+        logging.getLogger("muster").warning(text, name)
+    return result
+
+
+async def _ended(name: str, begun: SavedStep, work: Callable[[], Any], kind: Any) -> SavedStep:
+    """Do the work of a step. Errors: those that are not saved."""
+    try:
+        result = await work()
     except Refused as refused:
         if not is_own_refusal(refused):
             raise

@@ -42,6 +42,7 @@ import trio
 
 from muster.client import _spans
 from muster.runtime import _constraints, asyncio_actions
+from muster.runtime._arguments import copied
 from muster.runtime._inference import Batch, checked_threads
 from muster.runtime._slots import Slots, SlotTable
 from muster.runtime._test_variables import as_in_test
@@ -722,13 +723,14 @@ async def attempt(
     """
     before = _encode(state)
     begin = functools.partial(asyncio_actions.run, declared) if declared.asyncio else declared
-    once = functools.partial(begin, state, params, context)
     slots = slots or Slots(SlotTable(), context.agent, ACTIONS_MAX, clock)
     timeout_s = declared.timeout_s
     if declared.threads:  # it begins its timeout itself, when it gets a thread
         timeout_s = math.inf
         slots = msgspec.structs.replace(slots, count=declared.own_slots, group=declared.slot_group)
     for number in range(declared.retries + 1):
+        own_params = copied(params) if number < declared.retries else params  # it may change them
+        once = functools.partial(begin, state, own_params, context)
         try:
             if not await slots.wait(declared.timeout_s):
                 reason = "it got no slot, because the thread of a cancelled action still runs"

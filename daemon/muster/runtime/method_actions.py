@@ -34,6 +34,7 @@ import msgspec
 
 from muster.base.introspection import annotations_of, parameters_of, without_alias
 from muster.runtime import _constraints, _inference, generators
+from muster.runtime._arguments import copied
 from muster.runtime._capacity import ActionEffects, check_plan
 from muster.runtime._saved_form import SavedForm, copy_of
 from muster.runtime._saved_steps import Attempt, StepLog
@@ -104,6 +105,10 @@ class Acting:
             raise UsageError(f"an async action only returns a result: {hint}")
         if isinstance(effect, Schedule) and isinstance(effect.event, Invoke):
             check_plan(self, effect.event)
+            event = replace(effect.event, params=copied(effect.event.params))
+            effect = replace(effect, event=event)
+        elif isinstance(effect, Emit):
+            effect = replace(effect, data=copied(effect.data))
         effects.append(effect)
 
     def emit(self, signal: str, data: Mapping[str, Any] | None = None) -> None:
@@ -126,7 +131,7 @@ class Acting:
         """Run an action of this agent after `delay_s` seconds, with the given arguments.
 
         The timer is saved with the state, so it survives a failover. `muster.cancel` cancels it.
-        With a delay of 0, this starts an `async` action from a plain one.
+        With a delay of 0, this starts an `async` action from a plain one. The arguments are copied.
 
             self.plan(60.0, Counter.add, amount=2)
 

@@ -38,6 +38,7 @@ from muster.agents.process.plans import Plans, may_repeat, tries_of
 from muster.agents.process.schedules import Schedules
 from muster.agents.process.slot_queue import SlotQueue
 from muster.agents.process.transactions import Transactions, action_name
+from muster.runtime._arguments import copied
 from muster.runtime.actions import PureActionInvalid, SerializationError, given_arguments, is_one_of
 from muster.runtime.agent import Agent, Tick
 from muster.runtime.directives import (
@@ -207,7 +208,7 @@ class EventRunner:
         if self._queue.planned_must_wait(action, now):
             self._plans.postpone(planned, SLOT_RETRY_INTERVAL_S, cause, now)
             return ()
-        invoke = Invoke(action, planned.timer.params, planned.id)
+        invoke = Invoke(action, copied(planned.timer.params), planned.id)
         effects, error = self._run_action(invoke, cause, now, planned)
         if error is None:
             return effects
