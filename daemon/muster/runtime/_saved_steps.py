@@ -3,7 +3,7 @@
 A rerun executes the turn from its beginning, and each finished step returns its saved result. So
 the rerun must take the path of the earlier attempts. These rules see to that:
 
-* Steps are matched by name, so their order does not matter.
+* Steps are matched by name. Their results come in the order of the earlier attempts (`StepOrder`).
 * A step's refusal is saved like a result. Any other error, or its cancellation, fails the attempt
   even if the turn catches it: the next attempt might not get that error.
 * No new step starts until the rerun has asked for all saved ones. Otherwise, new code that has
@@ -31,6 +31,7 @@ from msgspec.structs import replace
 from muster.client import _spans
 from muster.client.errors import RequestError
 from muster.runtime._arguments import copied
+from muster.runtime._step_order import StepOrder
 from muster_protocol.agents import offsets, values
 from muster_protocol.agents.call_failures import REASONS, BrokenTurn, CallFailed, Unsavable
 from muster_protocol.agents.entries import TooLarge
@@ -47,7 +48,8 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 REPLAY_TIMEOUT_S: Final = 5.0
-"""How long a new step waits until the rerun has asked for all saved ones. A replay does no I/O."""
+"""How much later than before a rerun may ask for a saved step. A replay does no I/O. A new step
+waits twice as long, because new code with another order of steps goes on only after this time."""
 
 MESSAGE_CHARS_MAX: Final = 10_000
 """The saved part of a refusal's message, which may quote all of a large value."""
@@ -59,6 +61,8 @@ FIRST_RUN_WALL: Final = contextvars.ContextVar("FIRST_RUN_WALL", default=0.0)
 """When that step ran first."""
 IS_RERUN: Final = contextvars.ContextVar("IS_RERUN", default=False)
 """Whether it has run before."""
+_RESUMED_AT: Final = contextvars.ContextVar[float]("_RESUMED_AT")
+"""When the present task got its last result, or else when its attempt began."""
 
 
 @overload
@@ -147,7 +151,7 @@ class Attempt:
         self._log = log
         self._saved = dict(log.steps)
         self._unclaimed = dict.fromkeys(self._saved)
-        self._count = len(self._saved)
+        self._order = StepOrder(self._saved.values(), timeout_s=REPLAY_TIMEOUT_S)
         self._replayed = asyncio.Event()
         self._pause: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._tasks: dict[asyncio.Task[SavedStep | None], None] = {}
@@ -164,6 +168,7 @@ class Attempt:
 
         context = contextvars.copy_context()
         context.run(ATTEMPT.set, self)
+        context.run(_RESUMED_AT.set, asyncio.get_running_loop().time())
         body = asyncio.create_task(turn, context=context)
         try:
             await asyncio.wait((body, self._pause), return_when=asyncio.FIRST_COMPLETED)
@@ -210,13 +215,19 @@ class Attempt:
             self._tasks[task] = None
             task.add_done_callback(self._step_ended)
             try:
-                saved = await asyncio.shield(task)
+                if saved := await asyncio.shield(task):
+                    await self._order.wait_for(saved.end_number)
             except asyncio.CancelledError:  # a rerun could not repeat this race
                 self._fail(TimeoutError(f"step {name} was cancelled"))
                 raise
         if saved is None:  # `run` cancels the turn, which must not take a pause for a failure
             await asyncio.get_running_loop().create_future()
         assert saved is not None
+        try:
+            await self._order.wait_for(saved.end_number)
+        finally:
+            self._order.happened(saved.end_number)
+        _RESUMED_AT.set(asyncio.get_running_loop().time())
         if saved.refusal is not None:
             raise _refusal(saved.refusal_class, *saved.refusal)
         try:  # the first run gets the decoded value, too
@@ -244,7 +255,9 @@ class Attempt:
             raise BrokenTurn("gave-up", reason) from None
         if name in self._saved and self._saved[name].arguments != arguments:
             raise BrokenTurn("steps-changed", f"step {name} has other arguments than before")
-        self._unclaimed.pop(name, None)
+        if name in self._unclaimed:
+            del self._unclaimed[name]
+            self._order.happened(self._saved[name].number)
         if not self._unclaimed:
             self._replayed.set()
         return kind, arguments
@@ -261,6 +274,7 @@ class Attempt:
             FIRST_RUN_WALL.set(begun.begun_wall)
             with self._span(name) as span, span.as_parent():
                 ended = await _ended(name, begun, work, kind)
+            ended = replace(ended, end_number=self._order.add())
             await self._log.save(name, ended)
         except Exception as error:
             if is_retriable and STEP_KEY.get() and not isinstance(error, BrokenTurn):
@@ -272,6 +286,9 @@ class Attempt:
         return ended
 
     async def _begin(self, name: str, arguments: str) -> SavedStep | None:
+        import asyncio
+
+        pause_s = round(asyncio.get_running_loop().time() - _RESUMED_AT.get(), 1)
         begun = self._saved.get(name)
         if begun is None and not await self._wait_for_replay():
             raise self._skipped()
@@ -282,9 +299,9 @@ class Attempt:
         if self._pause.done() or (begun is None and self._has_returned):
             return None
         if begun is None:
-            self._count += 1
+            self._order.happened(number := self._order.add())
             key = digest((self._log.agent, self._log.turn, name))
-            begun = SavedStep(self._count, key, arguments, begun_wall=self._log.wall())
+            begun = SavedStep(number, key, arguments, begun_wall=self._log.wall(), pause_s=pause_s)
             self._saved[name] = begun
             await self._log.save(name, begun)
         return begun
@@ -303,14 +320,18 @@ class Attempt:
         """Whether the turn asks for all saved steps in time."""
         import asyncio
 
-        if self._unclaimed:
+        before = 0
+        while (count := len(self._unclaimed)) not in (0, before):
+            before = count
+            pause_s = max(self._saved[name].pause_s for name in self._unclaimed)
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._replayed.wait(), REPLAY_TIMEOUT_S)
+                await asyncio.wait_for(self._replayed.wait(), pause_s + 2 * REPLAY_TIMEOUT_S)
         return not self._unclaimed
 
     def _fail(self, error: Exception) -> Exception:
         if self._error is None:
             self._error = error
+            self._order.drop()  # a step that has failed has no end to wait for
         return self._error
 
     def _check_errors(self) -> None:
@@ -331,7 +352,7 @@ def _is_answer(error: BaseException | None) -> bool:
 
 
 async def _called(name: str, function: Callable[..., Any], copies: Any, arguments: str) -> Any:
-    """Call the function of a step with copies of its arguments, whose digest is `arguments`. A rerun
+    """Call a step's function with copies of its arguments, whose digest is `arguments`. A rerun
     would lack what it does to the turn's own objects."""
     args, params = copies
     result = function(*args, **params)

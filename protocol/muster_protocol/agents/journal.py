@@ -81,9 +81,10 @@ _STEP_CALLS: Final = RECEIPTS + "call-"
 
 
 class SavedStep(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A step that has begun. `number`: its place among those of its turn. `key`: its idempotency
-    key. `arguments`: their digest. It has ended if it has an encoded `result`, or the reason and
-    the message of a `refusal`. `refusal_class`: the name of that, if it is a subclass."""
+    """A step that has begun. `key`: its idempotency key. `arguments`: their digest. It has ended
+    if it has an encoded `result`, or the reason and the message of a `refusal`. `refusal_class`:
+    the name of that, if it is a subclass. `number`, `end_number`: the places of its start and its
+    end among those of its turn. `pause_s`: how long the turn was busy or asleep before it."""
 
     number: int
     key: str
@@ -92,6 +93,8 @@ class SavedStep(msgspec.Struct, frozen=True, omit_defaults=True):
     refusal: tuple[str, str] | None = None
     refusal_class: str = ""
     begun_wall: float = 0.0
+    end_number: int = 0
+    pause_s: float = 0.0
 
     @property
     def has_ended(self) -> bool:
