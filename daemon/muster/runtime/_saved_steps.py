@@ -355,9 +355,12 @@ async def _called(name: str, function: Callable[..., Any], copies: Any, argument
     """Call a step's function with copies of its arguments, whose digest is `arguments`. A rerun
     would lack what it does to the turn's own objects."""
     args, params = copies
-    result = function(*args, **params)
-    if inspect.isawaitable(result):
-        result = await result
+    try:
+        result = function(*args, **params)
+        if inspect.isawaitable(result):
+            result = await result
+    except SystemExit as error:  # each attempt would end all agents of the shard
+        raise RuntimeError(f"step {name} has raised {error!r}") from error
     try:
         has_changed = digest(copies) != arguments
     except (TypeError, ValueError, CannotEncode):

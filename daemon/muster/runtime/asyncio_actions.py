@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import contextvars
 import functools
+import logging
 import sys
 import threading
 import types
@@ -70,8 +71,18 @@ def running(token: trio.lowlevel.TrioToken) -> list[_Run]:
 def event_loop() -> asyncio.AbstractEventLoop:
     """The loop of this process. Errors: RuntimeError if the host allows no more threads."""
     loop = new_event_loop()
-    threading.Thread(target=loop.run_forever, name="muster-asyncio", daemon=True).start()
+    threading.Thread(target=_run_loop, args=(loop,), name="muster-asyncio", daemon=True).start()
     return loop
+
+
+def _run_loop(loop: asyncio.AbstractEventLoop) -> None:
+    """asyncio leaves its loop if any task raises one of these errors, as argparse does. Whoever
+    awaits that task still gets the error, and all other actions need the loop."""
+    while True:
+        try:
+            loop.run_forever()
+        except (SystemExit, KeyboardInterrupt) as error:
+            logging.getLogger("muster").warning("a task of an async action has raised %r", error)
 
 
 def ping() -> trio.Event:

@@ -5,6 +5,7 @@ import contextlib
 import datetime
 import functools
 import json
+import sys
 import uuid
 from collections import Counter
 from collections.abc import AsyncIterator
@@ -231,6 +232,11 @@ async def test_a_caught_error_of_a_step_starts_no_fallback(world, autojump_clock
     async with Cluster(shop(body)) as cluster:
         await go(cluster)
     assert world.bank.paid == {"card": 1}
+
+
+async def test_a_step_that_exits_like_a_script_fails_only_its_turn(world, autojump_clock):
+    async with Cluster(shop(lambda _: muster.step("tool", lambda: sys.exit(2)))) as cluster:
+        assert "step tool has raised SystemExit(2)" in str(await refusal(go(cluster)))
 
 
 async def test_a_cancelled_step_starts_no_fallback(world, autojump_clock):

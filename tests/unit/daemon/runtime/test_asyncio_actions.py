@@ -170,6 +170,20 @@ async def test_errors_come_back_and_leave_the_loop_alive(error: BaseException) -
     assert await asyncio_actions.run(asyncio.sleep, 0, "alive") == "alive"
 
 
+async def test_an_exit_in_a_task_of_an_action_comes_back_and_leaves_the_loop_alive() -> None:
+    """argparse and click exit for a wrong argument, and asyncio then leaves its loop."""
+
+    async def parse() -> None:
+        raise SystemExit(2)
+
+    async def gather() -> None:
+        await asyncio.gather(parse())
+
+    with pytest.raises(SystemExit, match="2"):
+        await asyncio_actions.run(gather)
+    assert await asyncio_actions.run(asyncio.sleep, 0, "alive") == "alive"
+
+
 async def test_an_action_that_cancels_itself_has_failed() -> None:
     async def leave() -> None:
         raise asyncio.CancelledError
