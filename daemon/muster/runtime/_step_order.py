@@ -29,7 +29,7 @@ class StepOrder:
         timeouts = {step.number: step.pause_s + timeout_s for step in saved}
         timeouts |= {step.end_number: timeout_s for step in saved if step.end_number}
         self._ahead = dict(sorted(timeouts.items()))
-        """The events that have not happened, with the seconds that each may take once it is next."""
+        """The events that have not happened, and how long each may take once it is next."""
         self._last = max(timeouts, default=0)
         self._waiting: dict[int, asyncio.Future[None]] = {}
         self._timer: asyncio.TimerHandle | None = None

@@ -27,6 +27,7 @@ import sys
 import typing
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
+from datetime import timedelta
 from types import SimpleNamespace
 from typing import Any
 
@@ -126,9 +127,14 @@ class Acting:
         Acting.do(self, Emit(signal, data or {}))
 
     def plan(
-        self, delay_s: float, action: Plain[P, Any], /, *args: P.args, **params: P.kwargs
+        self,
+        delay_s: float | timedelta,
+        action: Plain[P, Any],
+        /,
+        *args: P.args,
+        **params: P.kwargs,
     ) -> None:
-        """Run an action of this agent after `delay_s` seconds, with the given arguments.
+        """Run an action of this agent after `delay_s` seconds or a `timedelta`, with these arguments.
 
         The timer is saved with the state, so it survives a failover. `muster.cancel` cancels it.
         With a delay of 0, this starts an `async` action from a plain one. The arguments are copied.
@@ -139,6 +145,7 @@ class Acting:
         `@muster.action`; Refused("too-large") if the planned actions would not fit.
         """
         called = Called(action, args, params)
+        delay_s = delay_s.total_seconds() if isinstance(delay_s, timedelta) else delay_s
         Acting.do(self, Schedule(Invoke(called.name, called.params), delay_s))
 
     def forget(self) -> None:
@@ -315,6 +322,10 @@ def _as_pure(method: Callable[..., Any]) -> Callable[..., Any]:
         if request is not None and not any(is_answer(effect, request) for effect in effects):
             # The agent keeps the list until its next action, and a reply may have gigabytes.
             return agent.state, (*effects, Reply(request, reply))
+        if inspect.iscoroutine(reply):  # no caller would notice that its code has not run
+            reply.close()
+            hint = "declare it, and the wrapper of each of its decorators, with `async def`"
+            raise PureActionInvalid(f"action {method.__name__} has returned a coroutine: {hint}")
         return agent.state, tuple(effects)
 
     return decide

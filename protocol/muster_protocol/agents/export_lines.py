@@ -22,7 +22,7 @@ from muster_protocol.agents import journal
 from muster_protocol.agents.entries import ENTRIES_BYTES_MAX, ENTRIES_MAX, FIRST_KEY
 from muster_protocol.agents.job_parts import job_of_part
 from muster_protocol.agents.planned import planned_in
-from muster_protocol.agents.state import SAVED_STATES, SavedState, SavedTimer
+from muster_protocol.agents.state import NEVER, SAVED_STATES, SavedState, SavedTimer
 from muster_protocol.base.wire.framing import ENCODING_ERRORS, encode
 from muster_protocol.errors import RemoteError, UsageError
 from muster_protocol.limits import VALUE_BYTES_MAX
@@ -70,7 +70,10 @@ class _Line(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 def to_line(agent: ExportedAgent) -> str:
     """The line of an agent, with its line break. Errors: RemoteError if its state is damaged."""
     saved = SAVED_STATES.decode(agent.saved)
-    timers = [replace(each, params=_readable(encode(each.params))) for each in saved.timers]
+    timers = [  # a time may be infinite, which JSON lacks
+        replace(each, due_wall=min(each.due_wall, NEVER), params=_readable(encode(each.params)))
+        for each in saved.timers
+    ]
     line = _Line(
         key=agent.key,
         code=saved.code,

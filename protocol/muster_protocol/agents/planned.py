@@ -77,6 +77,9 @@ CRASHED_BACKOFF_S: Final = 128.0
 """The first backoff of one that has ended the agent's process. Whatever else is planned goes on
 after half of that time, and has to be saved before this one may end the process again."""
 
+LATEST: Final = NEVER - 86_400.0
+"""The time of an action with an endless delay. An agent wakes at once for a timer at `NEVER`."""
+
 REASON_LENGTH_MAX: Final = 200
 """Characters of an error that are saved."""
 
@@ -300,6 +303,8 @@ def plan(
     agent: str, action: str, params: Mapping[str, Any], due_wall: float, taken: Container[str]
 ) -> PlannedAction:
     """Plan an action of this agent. `taken`: the ids of all that it has planned."""
+    if not -LATEST < due_wall < LATEST:  # JSON has no infinity, and no time follows it
+        due_wall = LATEST if due_wall > 0 else 0.0
     while True:
         planned = opened(agent, SavedTimer(due_wall, action, dict(params)))
         if planned.id not in taken:

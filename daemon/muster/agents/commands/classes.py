@@ -80,7 +80,9 @@ def add_verbs(verbs: Verbs) -> None:
 
 def date(wall: float) -> str:
     """A wall time in the local zone."""
-    return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(wall))
+    from muster_protocol.agents.state import NEVER
+
+    return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(min(wall, NEVER)))
 
 
 def _condition(text: str) -> tuple[str, str]:
