@@ -2,6 +2,7 @@
 
 from datetime import timedelta
 
+import numpy as np
 import pytest
 
 import muster
@@ -50,3 +51,17 @@ async def test_an_error_says_what_an_action_can_do(action, hint, autojump_clock)
     async with Cluster(Shop, mails=muster.Queue) as cluster:
         with pytest.raises(muster.MusterError, match=hint):
             await cluster.agent("shop").call(action)
+
+
+async def test_put_all_takes_each_item_as_put_in_a_loop_would(autojump_clock):
+    """The generator reuses its list, which has numpy's numbers."""
+
+    def batches():
+        batch = []
+        for number in np.arange(3):
+            batch[:] = [number]
+            yield batch
+
+    async with Cluster(mails=muster.Queue) as cluster:
+        await cluster.queue("mails").put_all(batches())
+        assert [job.data for job in (await cluster.queue("mails").view()).jobs] == [[0], [1], [2]]

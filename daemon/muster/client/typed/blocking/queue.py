@@ -20,7 +20,7 @@ from muster.client.errors import LeaseLost, TimedOut, Unreachable
 from muster.client.job_leases import Attempt, consumer_name
 from muster.client.loops import Position, is_explicit_call, position
 from muster.client.typed.blocking.store import RETRY_INTERVAL_S, TRANSIENT
-from muster_protocol.agents import trace_context, traces
+from muster_protocol.agents import trace_context, traces, values
 from muster_protocol.agents.entries import CHANGES_BYTES_MAX, CHANGES_MAX
 from muster_protocol.agents.jobs import (
     ERROR_BYTES_MAX,
@@ -31,7 +31,6 @@ from muster_protocol.agents.jobs import (
     TakenJob,
 )
 from muster_protocol.agents.link import CALL_S
-from muster_protocol.base.wire.framing import encoded
 from muster_protocol.control.queues import renewals
 from muster_protocol.errors import MusterError, OutcomeUnknown, UsageError
 
@@ -129,12 +128,12 @@ class Queue:
         Errors: those of `put`; some jobs may have been added by then.
         """
         ids = list[str]()
-        jobs = [*data]
+        # Encode each at once, because a generator may change it for the next one.
+        jobs = [msgspec.Raw(values.encoded(item, "the data of a job")) for item in data]
         options = {"kind": kind, "in_s": _seconds(in_s)}
         with _spans.of_put(self.name, len(jobs)) as span:
             while left := jobs[len(ids) : len(ids) + PUT_MAX]:
-                sizes = (len(encoded(item, "the data of a job")) for item in left)
-                batch = left[: _fitting(sizes)]
+                batch = left[: _fitting(map(len, left))]
                 ids += self._call("put_all", span.context, data=batch, **options)
         return ids
 
