@@ -32,6 +32,7 @@ from typing import Any, Final
 import msgspec
 
 from muster.runtime import _model_states
+from muster.runtime._arguments import copied
 from muster_protocol.agents import offsets, values
 from muster_protocol.agents.state import STATE_BYTES_MAX
 from muster_protocol.agents.type_hints import is_model
@@ -421,7 +422,16 @@ def convert_state(raw: Any, kind: Any, *, from_attributes: bool = False) -> Any:
     """A state from its fields. Errors: ValidationError."""
     if is_model(kind):
         return _model_states.convert(raw, kind)
-    return msgspec.convert(raw, kind, from_attributes=from_attributes)
+    state = msgspec.convert(raw, kind, from_attributes=from_attributes)
+    return copied(state) if _has_shared_default(kind) else state
+
+
+@functools.lru_cache
+def _has_shared_default(kind: Any) -> bool:
+    """msgspec gives all instances the same frozen struct or tuple, which may hold a list."""
+    nodes = values.walk([msgspec.inspect.type_info(kind)])
+    defaults = (node.default for node in nodes if isinstance(node, msgspec.inspect.Field))
+    return any(copied(each) is not each for each in defaults if each is not msgspec.NODEFAULT)
 
 
 def copy_of(state: Any) -> Any:

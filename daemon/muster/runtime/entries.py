@@ -24,6 +24,7 @@ import msgspec
 from msgspec.msgpack import decode
 
 from muster.runtime import _constraints
+from muster.runtime._arguments import copied
 from muster_protocol.agents import offsets, unknown_fields
 from muster_protocol.agents.call_failures import Unsavable
 from muster_protocol.agents.entries import BULK_MAX, FIRST_KEY, Entries, TooLarge
@@ -113,6 +114,7 @@ class AgentEntries(MutableMapping[str, Any]):
             # Checking only the first one keeps a scan of many entries fast.
             if not self._origins and (field := self._unknown_field(stored)):
                 _warn_once(field)
+            value = copied(value)  # all entries share the default of a field that they lack
             self._origins[id(value)] = value, stored
         return value
 
