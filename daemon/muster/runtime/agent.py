@@ -40,6 +40,7 @@ import msgspec
 
 from muster.base.polling import next_poll
 from muster.runtime import _constraints, method_actions, resources
+from muster.runtime._arguments import copied
 from muster.runtime._saved_form import (
     SavedForm,
     convert_state,
@@ -493,6 +494,8 @@ class Agent(Acting):
             signal = msgspec.structs.replace(signal, data=data_as_typed(signal))
         for declared in self._wiring.router.match(signal.type):
             data = declared.with_words(signal.data, words)
+            if declared.name in self.method_actions:  # it may change them, and others get them too
+                data = copied(data)
             started = self._run_unattended(declared, data, self.context(signal, now))
             if declared.exclusive and isinstance(turn := started[0], RunAction):
                 if has_turn:  # one at a time
@@ -554,7 +557,7 @@ class Agent(Acting):
         next_tick = self.next_tick(tick, now)
         return (
             next_tick,
-            *self._run_unattended(every.action, every.params, self.context(tick, now)),
+            *self._run_unattended(every.action, copied(every.params), self.context(tick, now)),
         )
 
     def _on_invoked(self, command: Invoke, now: float) -> tuple[Effect, ...]:

@@ -71,7 +71,15 @@ def mailer(failures=0):
             await muster.step("mail", send)
             return order.notes
 
-        routes: ClassVar = {"mails.batch.flushed": keep}
+        @muster.action
+        def announce(self) -> None:
+            self.emit("mails.mail.written", {"mail": {"to": ["anna"]}})
+
+        @muster.action
+        def archive(self, mail: dict[str, Any]) -> None:
+            self.keep(mail["to"])
+
+        routes: ClassVar = {"mails.batch.flushed": keep, "mails.mail.written": (add_boss, archive)}
 
     return Mailer
 
@@ -81,6 +89,13 @@ async def test_a_plan_and_a_signal_keep_a_list_that_the_action_then_clears(autoj
         await cluster.agent("mailer").call("flush")
         await cluster.advance(2)
         assert cluster.state("mailer") == State([], [["anna", "ben"], ["anna", "ben"]])
+
+
+async def test_each_action_of_a_route_gets_the_data_of_the_signal(autojump_clock):
+    async with Cluster(mailer()) as cluster:
+        await cluster.agent("mailer").call("announce")
+        await cluster.advance(2)
+        assert cluster.state("mailer").sent == [["anna", "boss"], ["anna"]]
 
 
 async def test_each_attempt_of_a_call_gets_the_arguments_of_its_caller(autojump_clock):
