@@ -34,6 +34,8 @@ class ActionEffects(list[Effect]):
 
     planned = 0
     planned_bytes = 0
+    has_ended = False
+    """Its turn has ended, so nothing more is carried out."""
 
 
 def enforce_capacity(agent: Any, usage: PlannedUsage) -> None:

@@ -104,6 +104,8 @@ class Acting:
         if effects is None:
             hint = "declare it with exclusive=True, or let the action that `outcomes` names do this"
             raise UsageError(f"an async action only returns a result: {hint}")
+        if effects.has_ended:
+            raise UsageError("a task cannot plan or emit once its turn has ended: await the task")
         if isinstance(effect, Schedule) and isinstance(effect.event, Invoke):
             check_plan(self, effect.event)
             event = replace(effect.event, params=copied(effect.event.params))
@@ -134,7 +136,8 @@ class Acting:
         *args: P.args,
         **params: P.kwargs,
     ) -> None:
-        """Run an action of this agent after `delay_s` seconds or a `timedelta`, with these arguments.
+        """Run an action of this agent with these arguments, after `delay_s` seconds or a
+        `timedelta`.
 
         The timer is saved with the state, so it survives a failover. `muster.cancel` cancels it.
         With a delay of 0, this starts an `async` action from a plain one. The arguments are copied.
@@ -372,6 +375,8 @@ def _as_effectful(method: Callable[..., Any], action: Action) -> Callable[..., A
             reply = await turn
         except TooLarge as error:  # it fails like a turn whose end cannot be saved
             return TurnResult(None, b"", {}, (), too_large=error)
+        finally:
+            effects.has_ended = True
         try:
             form = SavedForm(vars(context.instance))
             after = form.settle_if_valid(agent)  # the end of the turn checks its type

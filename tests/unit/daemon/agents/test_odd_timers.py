@@ -5,6 +5,7 @@ import math
 from datetime import timedelta
 
 import msgspec
+import pytest
 
 import muster
 from muster.agents.commands.classes import date
@@ -74,6 +75,27 @@ async def test_a_delay_may_be_a_timedelta(autojump_clock):
         assert cluster.state("alarm", "anna").rings == 0
         await cluster.advance(2)
         assert cluster.state("alarm", "anna").rings == 1
+
+
+def test_a_period_is_above_zero_and_may_be_a_timedelta():
+    assert muster.Every(timedelta(minutes=1), Alarm.ring).period_s == 60
+    for period_s in (0, -1, math.nan):
+        with pytest.raises(muster.UsageError, match="above 0"):
+            muster.Every(period_s, Alarm.ring)
+
+
+async def test_a_task_that_outlives_its_turn_learns_that_it_cannot_plan(autojump_clock):
+    ended = []
+
+    class Late(Alarm):
+        @muster.action(exclusive=True)
+        async def turn(self) -> None:
+            ended.append(self)
+
+    async with Cluster(Late) as cluster:
+        await cluster.agent("late", "anna").call(Late.turn)
+        with pytest.raises(muster.UsageError, match="its turn has ended"):
+            ended[0].plan(0.0, Late.ring)
 
 
 async def test_a_timer_whose_async_action_a_plain_decorator_hides_is_a_problem(autojump_clock):
