@@ -16,6 +16,7 @@ from __future__ import annotations
 import contextvars
 import functools
 import importlib.util
+import itertools
 import math
 from collections.abc import Callable
 from dataclasses import replace
@@ -610,6 +611,8 @@ def check_planned(saved: SavedState, agent: Agent) -> None:
         name = planned.timer.action
         try:
             agent.action(name).validate(planned.timer.params, allow_unknown=True)
+            if not (planned.follows or planned.gives_up):  # results and signals may have more
+                _check_names(agent.action(name), planned.timer.params)
         except UsageError as error:
             unsupported[planned.id] = f"{name} is planned, and this version cannot do it: {error}"
     if not unsupported:
@@ -622,6 +625,18 @@ def check_planned(saved: SavedState, agent: Agent) -> None:
         f"{first}. Keep an action with this name and these parameters, or delete what is "
         f"planned with `muster state forget {agent.name} {ids}`{others}"
     )
+
+
+def _check_names(action: Action, params: dict[str, Any]) -> None:
+    """A version may drop a parameter. Errors: UsageError if it seems to have renamed one."""
+    names = action.params.__struct_encode_fields__
+    unknown = [name for name in params if name not in names]
+    for old, new in itertools.product(unknown, (name for name in names if name not in params)):
+        try:
+            action.validate(params | {new: params[old]}, allow_unknown=True)
+        except UsageError:
+            continue
+        raise UsageError(f"it would use the default of {new!r}, and drop its argument {old!r}")
 
 
 def _converted(raw: Any, agent: Agent) -> tuple[Any, str]:

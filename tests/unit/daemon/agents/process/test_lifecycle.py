@@ -233,6 +233,22 @@ def test_a_new_version_must_be_able_to_do_what_is_planned(
             check_planned(saved, Payer(name="shop"))
 
 
+def test_a_new_version_must_not_rename_a_planned_argument_that_has_a_default() -> None:
+    """The timer would run with the default in place of its argument."""
+
+    class Reminder(Agent):
+        @action
+        def remind(self, who: str = "everybody", count: int = 1) -> None: ...
+
+    def check(**params: Any) -> None:
+        timer = plan("shop", "remind", params, 60.0, ()).saved()
+        check_planned(SavedState(1, "a", b"\x80", (timer,)), Reminder(name="shop"))
+
+    check(who="anna", gone="its type fits no omitted parameter")
+    with pytest.raises(UsageError, match="the default of 'who', and drop its argument 'name'"):
+        check(name="anna")
+
+
 def test_the_refusal_of_a_new_version_names_the_planned_actions_to_forget() -> None:
     planned = [plan("shop", "Charge", {"amount": n}, 60.0, ()) for n in range(7)]
     saved = SavedState(1, "a", b"\x80", tuple(each.saved() for each in planned))
