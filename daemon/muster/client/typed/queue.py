@@ -14,6 +14,7 @@ import msgspec
 
 from muster.client import _spans
 from muster.client._decoding import analysed
+from muster.client._own_cancellation import own_cancellation_as_error
 from muster.client.agents import CallRefused
 from muster.client.errors import LeaseLost, TimedOut, Unreachable
 from muster.client.job_leases import Attempt, consumer_name
@@ -148,7 +149,7 @@ class AsyncQueue:
 
         If the handler returns, the job is done, and the returned value is its result. If it raises
         an exception, the job fails with the traceback, the error is logged, and the next job
-        follows. `KeyboardInterrupt`, `SystemExit` and a cancellation also end this call.
+        follows. `KeyboardInterrupt`, `SystemExit` and cancelling its task also end this call.
 
         - `handler`: a function. With `muster.connect()`, it may be a coroutine function.
         - `kinds`, `prefetch`: as for `work`.
@@ -360,7 +361,8 @@ class AsyncJob:
                 returned = handler(self)
                 result = returned
                 if inspect.isawaitable(returned):
-                    result = await returned
+                    with own_cancellation_as_error():
+                        result = await returned
                 if result is not None and not self._attempt.is_inherited:
                     await self.done(result)
         except Exception:  # noqa: BLE001 (the user's handler; one job must not stop the others)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import random
 from collections.abc import Callable
@@ -205,3 +206,24 @@ def test_a_simulated_cluster_stores_results_and_tracebacks() -> None:
                 assert "return 1 / job.data" in str(raised.value.__cause__)
 
     simulate(scenario)
+
+
+def test_a_handler_that_awaits_a_cancelled_future_fails_only_its_job() -> None:
+    """Nobody has cancelled the consumer, so it goes on. Its own cancellation still ends it."""
+
+    async def send(job: muster.AsyncJob) -> None:
+        future = asyncio.get_running_loop().create_future()
+        (future if job.data == "lost" else asyncio.current_task()).cancel()
+        await future
+
+    async def scenario() -> None:
+        async with Cluster(Once) as cluster:
+            queue = cluster.queue("once")
+            first, _ = await queue.put_all(["lost", "shutdown"])
+            consumer = asyncio.create_task(queue.consume(send))
+            await asyncio.wait([consumer])
+            assert (consumer.cancelled(), consumer.cancelling()) == (True, 1)
+            with pytest.raises(muster.Refused, match="cancelled by its own code"):
+                await queue.result(first)
+
+    asyncio.run(scenario())
