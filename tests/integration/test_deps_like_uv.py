@@ -100,6 +100,30 @@ class Facts(muster.Agent):
     assert "('3.1', ['a rule'])" in muster(host, "call", "facts", "get")
 
 
+@pytest.mark.parametrize("below", ["", "lib/"])
+def test_a_second_deployment_follows_the_file_of_dynamic_dependencies(host, create, below):
+    """uv caches a directory's metadata until its pyproject.toml changes."""
+    pyproject = """
+[project]
+name = "lib"
+version = "1"
+dynamic = ["dependencies"]
+[build-system]
+requires = ["setuptools"]
+build-backend = "setuptools.build_meta"
+[tool.setuptools]
+packages = []
+dynamic.dependencies = {file = ["needs.in"]}
+"""
+    main = "import importlib.metadata\nprint('result:', importlib.metadata.version('colour'))"
+    files = {f"{below}pyproject.toml": pyproject, "main.py": main}
+    project = create(Layout(files | ({"requirements.txt": "./lib"} if below else {})), "sent")
+    for version in "12":
+        (project / below / "needs.in").write_text(f"colour=={version}")
+        run = ("run", "--deps", "--once", "--name", f"dynamic-{len(below)}-{version}")
+        assert f"result: {version}" in muster(host, *run, "--project", str(project), "main.py")
+
+
 def test_a_version_that_needs_the_repository_is_refused(host, create):
     setup = "import os, setuptools\nsetuptools.setup(version=str(int(os.path.exists('.git'))))"
     files = package("setuptools", "src") | {"setup.py": setup}

@@ -80,7 +80,11 @@ class Resolver:
         """Resolve the user's requirements anew. `more` are further arguments for uv."""
         wanted = self._wanted
         file = self._work / "pyproject.toml" if wanted.uv_header else self._file
-        found = self._compile(file, *more)
+        own = _refreshed(setting(self._directory, "project", "name"), self._directory)
+        found = self._compile(file, *more, *own)
+        others = [option for each in found for option in _refreshed(each.name, each.path)]
+        if any(option not in own for option in others):  # only a resolution gives their names
+            found = self._compile(file, *more, *others)
         if wanted.is_package and all(each.path != self._directory for each in found):
             name = setting(self._directory, "project", "name")
             found.append(Package(name=name, path=self._directory, is_editable=True))
@@ -191,6 +195,18 @@ class Resolver:
     def _uv(self, *arguments: str) -> str:
         """Without the indexes of pip, with which uv would regard its lock as outdated."""
         return run_uv(*arguments, directory=self._directory, environ=self._environ)
+
+
+def _refreshed(name: str | None, path: Path | None) -> list[str]:
+    """The option that a directory needs if its build computes its dependencies, as from a file. uv
+    caches them until pyproject.toml or setup.py changes."""
+    if not (name and path and path.is_dir()):
+        return []
+    project = setting(path, "project")
+    is_static = project and not {"dependencies", "optional-dependencies"} & {
+        *project.get("dynamic", ())
+    }
+    return [] if is_static else [f"--refresh-package={name}"]
 
 
 def _merged(by_machine: dict[str, list[Package]]) -> list[Package]:
