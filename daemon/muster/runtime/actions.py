@@ -124,6 +124,13 @@ def is_one_of(error: Exception, kinds: tuple[type[Exception], ...]) -> bool:
     )
 
 
+def is_transient(error: Exception, retry_on: tuple[type[Exception], ...]) -> bool:
+    """Whether a retry may help. For the group of a `TaskGroup`, it must with each error."""
+    if isinstance(error, ExceptionGroup) and not isinstance(error, retry_on):
+        return all(is_transient(each, retry_on) for each in error.exceptions)
+    return is_one_of(error, retry_on)
+
+
 ERRORS_OF_THE_WORLD: Final[tuple[type[Exception], ...]] = (
     OSError,
     ServiceAway,
@@ -747,7 +754,7 @@ async def attempt(
             raise declared.timed_out()
         except Exception as raised:  # noqa: BLE001 (`_declared_error` raises bugs again)
             error = _declared_error(raised, declared)
-            if number == declared.retries or not is_one_of(error, declared.retry_on):
+            if number == declared.retries or not is_transient(error, declared.retry_on):
                 return Outcome(None, error, number + 1)  # no attempt is left, or none would help
         await clock.sleep(declared.backoff.delay_s(number, rng))
         context.cluster.begin_again()

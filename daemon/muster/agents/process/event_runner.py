@@ -39,7 +39,13 @@ from muster.agents.process.schedules import Schedules
 from muster.agents.process.slot_queue import SlotQueue
 from muster.agents.process.transactions import Transactions, action_name
 from muster.runtime._arguments import copied
-from muster.runtime.actions import PureActionInvalid, SerializationError, given_arguments, is_one_of
+from muster.runtime.actions import (
+    PureActionInvalid,
+    SerializationError,
+    given_arguments,
+    is_one_of,
+    is_transient,
+)
 from muster.runtime.agent import Agent, Tick
 from muster.runtime.directives import (
     ActionFailed,
@@ -318,8 +324,8 @@ class EventRunner:
         """A try of a planned `async` action has failed."""
         if event.attempts and planned.tries:
             event = dataclasses.replace(event, attempts=planned.failures + 1)
-            is_transient = is_one_of(event.error, self._agent.action(event.action).retry_on)
-            if is_transient and event.attempts < planned.tries:  # the agent learns only of the last
+            may_help = is_transient(event.error, self._agent.action(event.action).retry_on)
+            if may_help and event.attempts < planned.tries:  # the agent learns only of the last
                 self._plans.retry_later(planned, failure(event.error).why, now)
                 return ()
         self._record_result(event, event.error)

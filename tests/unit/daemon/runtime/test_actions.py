@@ -184,6 +184,15 @@ async def test_a_declared_error_in_a_nurserys_group_is_still_declared(
     assert isinstance(outcome.error, OSError)
 
 
+async def test_an_action_is_retried_if_all_its_tasks_have_lost_their_connections(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
+    async def work(*_: Any) -> None:
+        raise ExceptionGroup("two tasks", [ConnectionError(), ConnectionError()])
+
+    assert (await run(an_action(work, retries=2, errors=(Exception,)))).attempts == 3
+
+
 async def test_a_bug_in_a_nurserys_group_is_still_a_bug() -> None:
     async def work(*_: Any) -> None:
         async with trio.open_nursery():
