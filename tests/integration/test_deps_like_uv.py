@@ -101,8 +101,9 @@ class Facts(muster.Agent):
 
 
 @pytest.mark.parametrize("below", ["", "lib/"])
-def test_a_second_deployment_follows_the_file_of_dynamic_dependencies(host, create, below):
-    """uv caches a directory's metadata until its pyproject.toml changes."""
+def test_a_second_deployment_follows_dynamic_dependencies(host, create, monkeypatch, below):
+    """uv caches a directory's metadata until its pyproject.toml changes, also offline."""
+    monkeypatch.setenv("UV_OFFLINE", "1")
     pyproject = """
 [project]
 name = "lib"

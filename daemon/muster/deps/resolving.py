@@ -80,15 +80,29 @@ class Resolver:
         """Resolve the user's requirements anew. `more` are further arguments for uv."""
         wanted = self._wanted
         file = self._work / "pyproject.toml" if wanted.uv_header else self._file
-        own = _refreshed(setting(self._directory, "project", "name"), self._directory)
-        found = self._compile(file, *more, *own)
-        others = [option for each in found for option in _refreshed(each.name, each.path)]
-        if any(option not in own for option in others):  # only a resolution gives their names
-            found = self._compile(file, *more, *others)
+        if file == self._directory / "pyproject.toml":
+            self._refresh(self._directory, is_editable=False)
+        found = self._compile(file, *more)
+        refreshed = [self._refresh(each.path, is_editable=each.is_editable) for each in found]
+        if any(refreshed):  # only a resolution names the directories
+            found = self._compile(file, *more)
         if wanted.is_package and all(each.path != self._directory for each in found):
             name = setting(self._directory, "project", "name")
             found.append(Package(name=name, path=self._directory, is_editable=True))
         return found
+
+    def _refresh(self, path: Path | None, *, is_editable: bool) -> bool:
+        """Let uv read a directory's dependencies anew, if its build computes them, as from a file.
+        uv caches them until pyproject.toml or setup.py changes, and refuses `--refresh` offline."""
+        if path is None or not path.is_dir():
+            return False
+        project = setting(path, "project")
+        if project and not any("dependencies" in each for each in project.get("dynamic", ())):
+            return False
+        target = [f"--target={self._work / 'unused'}", *(["--editable"] if is_editable else [])]
+        with contextlib.suppress(UvFailed):  # the resolution reports a build that it needs
+            self._pip("install", "--dry-run", "--no-deps", *target, path)
+        return True
 
     def _locked(self, added: Path) -> list[Package]:
         script = [f"--script={self._file}"] if self._file.suffix == ".py" else []
@@ -97,6 +111,8 @@ class Resolver:
         pins = [each.pin + each.condition for each in locked if not (each.url or each.path)]
         constraints = write_lines(self._work / "pins.txt", pins)
         python = sys.executable if self._python == OWN_PYTHON else self._python
+        if self._wanted.is_package:
+            self._refresh(self._directory, is_editable=True)
         try:
             self._uv("lock", "--check", f"--python={python}", *script)
         except UvFailed as error:
@@ -195,18 +211,6 @@ class Resolver:
     def _uv(self, *arguments: str) -> str:
         """Without the indexes of pip, with which uv would regard its lock as outdated."""
         return run_uv(*arguments, directory=self._directory, environ=self._environ)
-
-
-def _refreshed(name: str | None, path: Path | None) -> list[str]:
-    """The option that a directory needs if its build computes its dependencies, as from a file. uv
-    caches them until pyproject.toml or setup.py changes."""
-    if not (name and path and path.is_dir()):
-        return []
-    project = setting(path, "project")
-    is_static = project and not {"dependencies", "optional-dependencies"} & {
-        *project.get("dynamic", ())
-    }
-    return [] if is_static else [f"--refresh-package={name}"]
 
 
 def _merged(by_machine: dict[str, list[Package]]) -> list[Package]:
