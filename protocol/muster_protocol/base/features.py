@@ -128,6 +128,7 @@ WHOLE_PURGES = Feature("a removal does not read the last 32 MiB of a class's ent
 SALVAGE = Feature("backups and `muster rm` go on without a damaged page", 8, control_minor=8)
 ACCESS_LOG = Feature("`muster ingress enable --access-log`, and `muster requests`", 8, 8)
 LOG_SEARCHES = Feature("`muster logs --until` and `--grep`", control_minor=8)
+KILL_MODE = Feature("`--kill-mode mixed`", 8, 8)
 SITE_FIGURES = Feature("the charts of routes and the figures of databases on the page", 8)
 
 STOP_REQUESTS = Feature("asking the leader whether a node may stop", peer_version=1)

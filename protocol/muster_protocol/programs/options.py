@@ -116,6 +116,10 @@ SECTIONS: Final[Mapping[str, tuple[Option, ...]]] = {
         Option("stop-after", "task.stop_within_s", "time", "T", scope="both", takes_float=True,
                help="stop timeout between SIGTERM and SIGKILL, in which an agent may finish its "
                "running actions (default: 5s, or 90s for a unit)"),
+        Option("kill-mode", "task.stops_its_children", "switch", choices=("control-group", "mixed"),
+               scope="both", needs=f.KILL_MODE,
+               help="send SIGTERM to all processes of a command (default), or only to the main "
+               "one, as Celery needs; all get the SIGKILL"),
     ),
     "resource limits": (
         Option("memory", "task.memory_bytes_max", "size", "SIZE", short="-m", scope="both",

@@ -425,6 +425,8 @@ class Task(Record, frozen=True, kw_only=True):
     """For the ingress: an IPv6 address that moves together with its IPv4 `address`."""
     replicas: Annotated[int, msgspec.Meta(ge=0, le=REPLICAS_MAX)] = 0
     """This member runs in so many instances of its group. 0: in as many as `Program.replicas`."""
+    stops_its_children: bool = False
+    """Only the main process of its command gets SIGTERM, and has to end the others."""
 
     @property
     def addresses(self) -> tuple[str, ...]:

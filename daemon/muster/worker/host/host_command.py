@@ -11,6 +11,7 @@ import itertools
 import os
 import pwd
 import shutil
+import signal
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
@@ -305,6 +306,7 @@ class Commands:
                 memory_bytes_max=run.task.memory_bytes_max,
                 cpus_max=run.task.cpus_max,
                 waits_for_all=run.task.like_cron,
+                stop_signal=signal.SIGTERM if run.task.stops_its_children else 0,
             )
 
     @contextlib.contextmanager

@@ -81,6 +81,7 @@ def why_no_task(task: Task) -> str:
             task.unit and any(getattr(task, name) for name in UNIT_FILE_FIELDS),
             "a unit has its own user, directory, environment, limits and secrets",
         ),
+        broken_if(_why_no_kill_mode(task)),
         (
             task.health and task.health.from_image and task.container is None,
             "only a container has the health check of an image: name its `image`, or a command",
@@ -90,6 +91,12 @@ def why_no_task(task: Task) -> str:
             "a health check is a URL such as http://127.0.0.1:8000/, HOST:PORT, or a command",
         ),
     ) or _why_no_addresses(task)
+
+
+def _why_no_kill_mode(task: Task) -> str:
+    if task.stops_its_children and (task.container or not task.command):
+        return "only a command of the host has a `kill-mode`"
+    return ""
 
 
 def _why_no_command(command: Sequence[str]) -> str:

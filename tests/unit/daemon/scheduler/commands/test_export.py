@@ -126,7 +126,7 @@ def generated(rng, n):
         })  # fmt: skip
 
     def command():
-        options = some({"directory": "/a b", "port": {"web": 80}})
+        options = some({"directory": "/a b", "port": {"web": 80}, "kill-mode": "mixed"})
         return {"command": ["serve", text(), text()]} | process() | options
 
     def container(k=0):

@@ -243,6 +243,7 @@ def test_a_taken_name_is_a_conflict_with_a_hint(at: Muster) -> None:
         (("--name", "web", "--secret", "a=", "serve"), "--secret a=: name its file"),
         (("--name", "web", "--cron", "*/90 * * * *", "serve"), "a step of the minute is at most"),
         (("--name", "web", "--like-cron", "serve"), "only a job that is a command can run"),
+        (("--name", "web", "--kill-mode", "mixed", "--unit", "a"), "only a command of the host"),
         (("--name", "web", "docker", "compose", "up"), "leave a container behind"),
         (("--nam", "web", "serve"), "unrecognized arguments: --nam"),
         (("--name", "web", "serve", "--on=h1"), "--on comes after the command, so serve would"),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import pwd
+import signal
 import stat
 from pathlib import Path
 
@@ -62,6 +63,15 @@ def test_a_program_gets_its_variables_and_not_the_workers(commands: Commands) ->
         "MUSTER_SLOT": "0",
         "MUSTER_HOST_ADDRESS": "192.0.2.1",
     }
+
+
+@pytest.mark.parametrize(("is_mixed", "stop_signal"), [(False, 0), (True, signal.SIGTERM)])
+def test_a_command_that_stops_its_children_gets_the_only_signal(
+    commands: Commands, is_mixed: bool, stop_signal: int
+) -> None:
+    """Celery's main process lets its pool finish. A pool process that gets SIGTERM ends at once."""
+    with commands.of_instance(run(stops_its_children=is_mixed)) as made:
+        assert made.stop_signal == stop_signal
 
 
 def test_a_program_and_its_health_check_find_their_directory(commands: Commands) -> None:
