@@ -13,12 +13,15 @@ from msgspec.structs import replace
 
 from muster.client.blocking import Client
 from muster.postgres.server.keys import REQUEST_TIMEOUT_S
-from muster.postgres.server.patroni import is_ready
+from muster.postgres.server.patroni import has_files_of_primary, is_ready
 from muster.postgres.server.place import PSQL, Place, log, run_tool
 from muster.postgres.server.repairs import SESSION, USABLE_CONNECTIONS, run_sql
 from muster_protocol.errors import MusterError
 from muster_protocol.health.database_figures import MEASURE_INTERVAL_S, DatabaseFigures
 from muster_protocol.programs.postgres.archives import ArchiveReport
+
+POLL_INTERVAL_S: Final = 0.5
+"""A primary that stops withdraws its figures within this time, before its successor has any."""
 
 SIZE_INTERVAL_S: Final = 60.0
 """PostgreSQL visits each file for that."""
@@ -55,20 +58,36 @@ class Figures:
         self._archive = archive
         self._size_bytes: int | None = None
         self._sized_at = -math.inf
+        self._measure_at = time.monotonic() + MEASURE_INTERVAL_S
+        self._sent: DatabaseFigures | None = None
 
     def run(self) -> None:
         client = Client(timeout_s=REQUEST_TIMEOUT_S)
         failures = 0
         while True:
-            time.sleep(MEASURE_INTERVAL_S)
+            time.sleep(POLL_INTERVAL_S)
             try:
-                if is_ready(self._place):
-                    client.call("patroni.figures", name=self._place.name, figures=self._measure())
-                failures = 0
+                if figures := self.due(time.monotonic()):
+                    client.call("patroni.figures", name=self._place.name, figures=figures)
+                    failures = 0
             except (MusterError, OSError, msgspec.DecodeError) as error:
                 failures += 1
                 if failures == 3:  # one or two belong to any restart
                     log(f"the metrics of this server are missing: {error}")
+
+    def due(self, now: float) -> DatabaseFigures | None:
+        """The figures to send now. Errors: MusterError, OSError, DecodeError."""
+        if self._sent and self._sent.is_primary and not has_files_of_primary(self._place):
+            limit = self._sent.connections_max
+            self._sent = DatabaseFigures(is_primary=False, connections=0, connections_max=limit)
+            return self._sent
+        if now < self._measure_at:
+            return None
+        self._measure_at = now + MEASURE_INTERVAL_S
+        if not is_ready(self._place):
+            return None
+        self._sent = self._measure()
+        return self._sent
 
     def _measure(self) -> DatabaseFigures:
         figures = msgspec.json.decode(run_sql(FIGURES), type=DatabaseFigures)
