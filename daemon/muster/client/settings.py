@@ -3,6 +3,8 @@
 
 from __future__ import annotations
 
+import functools
+import os
 from collections.abc import Mapping
 from typing import Final
 
@@ -44,15 +46,22 @@ def target_of(
     if isinstance(path, Target):
         return path
     login = login_of(path, environ)
+    is_of_file = token is None and "MUSTER_TOKEN" not in environ
     if token is None:
         token = token_of(environ) or (login.token if login is not None else "")
     if len(token) > TOKEN_CHARACTERS_MAX or not token.isascii():
         raise malformed_token()
     if login is None:
-        return Target(path or client_socket(environ), token, peer)
-    from muster.client._remote.hosts import Remote  # a local client loads no threads and no TLS
+        target = Target(path or client_socket(environ), token, peer)
+    else:
+        from muster.client._remote.hosts import Remote  # a local client loads no threads and no TLS
 
-    return Remote(login.address, token, peer, environ.get("MUSTER_CA_FILE") or login.ca_file)
+        target = Remote(login.address, token, peer, environ.get("MUSTER_CA_FILE") or login.ca_file)
+    file = os.path.abspath(environ.get("MUSTER_TOKEN_FILE", "/"))  # noqa: PTH100 (no pathlib)
+    is_of_file &= os.path.isfile(file)  # noqa: PTH113 (the same)
+    if is_of_file and not file.startswith(("/dev/fd/", "/proc/")):  # a descriptor may be reused
+        target.renew_token = functools.partial(token_of, {"MUSTER_TOKEN_FILE": file})
+    return target
 
 
 def login_of(path: str | None, environ: Mapping[str, str]) -> Login | None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import socket
+from collections.abc import Callable
 from typing import Final
 
 from muster.base.config.paths import users_socket
@@ -15,6 +16,7 @@ from muster.client._forks import not_inherited
 from muster.client.errors import Forbidden, Incompatible, SocketForbidden, Unreachable
 from muster_protocol.base import features
 from muster_protocol.control.connection import UNAUTHENTICATED, FromServer, ServerHello
+from muster_protocol.errors import UsageError
 
 FRESH_S: Final = 1.0
 """How long a shared connection takes new requests. The next one costs as much as a few requests."""
@@ -31,12 +33,17 @@ class Target:
     def __init__(self, path: str, token: str = "", peer: str = "") -> None:
         self.path = path
         self.token = token
+        self.renew_token: Callable[[], str] | None = None
+        """Reads the token again for each connection, because its file may be rotated."""
         self._peer = peer
         self.was_admitted = False
         """Whether a daemon has accepted a hello."""
 
     def hello(self, name: str) -> bytes:
         """The first message of a connection. `name`: the client's."""
+        if self.renew_token is not None:
+            with contextlib.suppress(UsageError):  # its file is being replaced: the old one may do
+                self.token = self.renew_token()
         return calls.hello(name, token=self.token, peer=self._peer)
 
     def dial(self, name: str = "") -> socket.socket | None:  # noqa: ARG002 (`Remote` needs it)

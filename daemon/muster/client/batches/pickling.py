@@ -180,6 +180,8 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]  # it has no types
             raise UsageError(NO_DISK_SHUFFLE)
         elif type(value) is getattr(sys.modules.get("numpy"), "memmap", None):
             return _reduce_memmap(value)
+        elif isinstance(value, functools._lru_cache_wrapper):
+            return _reduce_cached(value)
         if isinstance(value, CodeType):
             if self._python != PYTHON:
                 raise UsageError(NO_BYTECODE)
@@ -257,6 +259,18 @@ def _reduce_memmap(array: Any) -> Any:
         return NotImplemented
     numpy = sys.modules["numpy"]
     return numpy.broadcast_to, (numpy.asarray(array), array.shape)  # a read-only view
+
+
+def _reduce_cached(cached: Any) -> Any:
+    """pickle sends a function with `lru_cache` by its name, which the pool may lack. Its copy
+    begins with an empty cache."""
+    by_value = ("__main__", *cloudpickle.list_registry_pickle_by_value())
+    is_local = "<locals>" in getattr(cached, "__qualname__", "")
+    if cached.__module__ not in by_value and not is_local:
+        return NotImplemented
+    options = cached.cache_parameters()
+    decorator = _Reduced(functools.lru_cache, (options["maxsize"], options["typed"]))
+    return operator.call, (decorator, cached.__wrapped__)
 
 
 def _with_fields(kind: type[msgspec.Struct], reduced: tuple[Any, ...]) -> tuple[Any, ...]:

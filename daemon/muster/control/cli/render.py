@@ -289,8 +289,9 @@ def to_json(result: Any, *, one_line: bool = False) -> str:
     """`result` (a struct or plain values), with a line feed at the end."""
     try:
         plain = msgspec.to_builtins(result, builtin_types=(bytes,), str_keys=True)
-    except TypeError:
-        plain = _with_text_keys(msgspec.to_builtins(result, builtin_types=(bytes,)))
+    except TypeError:  # MessagePack has other keys, and extension types
+        plain = msgspec.to_builtins(result, builtin_types=(bytes,), enc_hook=lambda ext: ext.data)
+        plain = _with_text_keys(plain)
     encoded = msgspec.json.encode(_without_bytes(plain))
     if not one_line:
         encoded = msgspec.json.format(encoded, indent=2)

@@ -359,3 +359,12 @@ class Simulation:
 def test_only_calls_that_share_a_generator_get_a_warning(run, distinct, caplog) -> None:
     assert len({*run(InlineExecutor(), Simulation())}) == distinct
     assert caplog.text.count("the same random generator") == (1 if distinct == 1 else 0)
+
+
+def test_a_cached_function_of_the_script_travels_with_its_code() -> None:
+    script = {"__name__": "__main__", "functools": functools}
+    code = "@functools.lru_cache(7)\ndef fib(n): return n if n < 2 else fib(n - 1) + fib(n - 2)"
+    exec(code, script)
+    copy = pickling._loads(pickled(script["fib"], "it"))
+    assert (copy(60), copy.cache_info().maxsize) == (1_548_008_755_920, 7)
+    assert pickling._loads(pickled(pickling._kept_generator, "it")) is pickling._kept_generator

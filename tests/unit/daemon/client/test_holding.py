@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import socket
 import threading
+import weakref
 from collections.abc import AsyncIterator, Callable, Iterator
 from typing import NoReturn
 
 import pytest
 
+import muster
 from muster.client._renewal import Renewal
 from muster.client.blocking import Client
 from muster.client.errors import Unreachable
@@ -86,3 +89,30 @@ def test_a_holder_learns_that_its_renewals_have_crashed(
         renewal._run()
     renewal.stop()
     assert (lost.is_set(), renewal.is_lost) == (True, True)
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_lock_stays_held_if_a_script_drops_its_block(daemon: FakeDaemon, is_async: bool) -> None:
+    """The script calls `__enter__` itself, to hold the lock until its end."""
+    for method in ("leases.open", "leases.renew", "leases.end"):
+        daemon.answers(method, DONE)
+    daemon.answers("locks.take", LockResult(name="it", token=17))
+
+    def hold() -> None:
+        with Client(str(daemon.path)) as client:
+            block = weakref.ref(made := client.lock("it"))
+            made.__enter__()
+            del made
+            assert daemon.params("leases.end") == []
+            block().__exit__(None, None, None)
+            assert block() is None
+
+    async def hold_async() -> None:
+        async with muster.connect(str(daemon.path)) as client:
+            block = weakref.ref(made := client.lock("it"))
+            await made.__aenter__()
+            del made
+            await block().__aexit__(None, None, None)
+
+    asyncio.run(hold_async()) if is_async else hold()
+    assert len(daemon.params("leases.end")) == 1

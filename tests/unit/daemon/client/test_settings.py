@@ -182,3 +182,15 @@ def test_a_byte_order_mark_before_a_token_is_skipped_and_utf_16_is_named(tmp_pat
             with pytest.raises(muster.UsageError, match=f"{file}: this is UTF-16"):
                 target_of("https://a", environ)
     assert target_of("https://a", {"MUSTER_TOKEN": f"\ufeff{TOKEN}"}).token == TOKEN
+
+
+def test_a_new_connection_sends_the_token_that_its_file_has_now(tmp_path):
+    """A secret manager empties the file, and then writes the next token."""
+    file = tmp_path / "token"
+    file.write_text("first")
+    target = target_of("/s", {"MUSTER_TOKEN_FILE": str(file)})
+    given = target_of("/s", {"MUSTER_TOKEN_FILE": str(file)}, token=TOKEN)
+    for text, sent in (("", "first"), ("second\n", "second")):
+        file.write_text(text)
+        assert FROM_CLIENT.decode(target.hello("test")[4:]).token == sent
+    assert FROM_CLIENT.decode(given.hello("test")[4:]).token == TOKEN

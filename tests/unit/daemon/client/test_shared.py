@@ -94,6 +94,7 @@ def an_item(parts: dict[str, str | None], *, more: bool = False) -> SharedItem:
     return SharedItem(type="set", parts=parts, more=more)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])
 def test_a_watch_shows_the_whole_value_and_goes_on_when_the_daemon_comes_back(
     daemon: FakeDaemon, backend: str

@@ -58,6 +58,7 @@ def test_each_request_has_a_typed_method() -> None:
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_a_watch_goes_on_where_it_was_when_the_daemon_comes_back(
     daemon: FakeDaemon, backend: str

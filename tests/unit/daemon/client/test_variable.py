@@ -31,6 +31,7 @@ def wait_for(variable: Any, value: Any) -> None:
         time.sleep(0.01)
 
 
+@pytest.mark.slow
 def test_a_variable_follows_changes_and_keeps_its_last_value(daemon: FakeDaemon) -> None:
     daemon.answers("shared.read", Stream([item("16")]), HANG_UP, Stream([item('{"a":1}')]), HANG_UP)
     with muster.Client(str(daemon.path)) as cluster:

@@ -11,6 +11,7 @@ import pytest
 
 from muster.control.cli.follow import watch
 from muster.control.cli.main import complete_parser
+from muster.control.cli.render import to_json
 from muster_protocol.control.methods import (
     METHODS,
     AgentRow,
@@ -579,3 +580,14 @@ def test_a_stale_list_of_keys_says_so_beside_them(daemon: FakeDaemon) -> None:
 
 def test_a_key_that_is_not_text_is_refused(daemon: FakeDaemon) -> None:
     assert at(daemon, "kv", "get", "\udcff").code == 2
+
+
+def test_discovery_says_which_network_mdns_searches_in_vain(daemon: FakeDaemon) -> None:
+    rows = [SourceRow(name="mdns", found=[], looked_age_s=3.0, next_s=4.0)]
+    daemon.answers("discovery", DiscoveryResult(node="a" * 32, sources=rows))
+    assert "set node.advertise to choose another" in " ".join(at(daemon, "discovery").out.split())
+
+
+def test_json_shows_an_extension_type_as_its_bytes() -> None:
+    """A job's data may come from another library of MessagePack."""
+    assert to_json({"data": [msgspec.msgpack.Ext(5, b"ab")]}) == to_json({"data": [b"ab"]})
