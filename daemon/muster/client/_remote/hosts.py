@@ -10,7 +10,8 @@ other host is good, they stay: the fault is probably in the client's own network
 
 **The times follow from a lock's lease.** It is renewed after 2 s, and lost after 6.5 s. A silent
 host is left within 2.5 s. A host notices within 2 s that it has lost its quorum, and is left a
-second later.
+second later. If connecting takes more than a second, a host has that much longer for the probe's
+first answer. Otherwise, a client would go round busy hosts, and load them further.
 """
 
 from __future__ import annotations
@@ -121,6 +122,9 @@ class Remote(Target):
         self._hosts = [_Host(each, self._transport(each)) for each in self._addresses]
         """The host in use comes first."""
         self._lock = threading.Lock()
+        self._dialling: set[socket.socket] = set()
+        """The clients that have no host yet. The probes go on meanwhile: a new connection often
+        replaces an old one, and each new probe costs a process on the host."""
         self._pid = os.getpid()
 
     def _transport(self, address: Address) -> Transport:
@@ -160,6 +164,7 @@ class Remote(Target):
 
     def _serve(self, client: socket.socket, hello: bytes) -> None:
         """The thread of one connection."""
+        self._dialling.add(client)
         try:
             attempts = self._race(self._hosts, hello)
             host = attempts[0].host
@@ -177,6 +182,7 @@ class Remote(Target):
                     host.clients.discard(client)
                 link.close()
         finally:
+            self._dialling.discard(client)
             _cut(client)
             client.close()
 
@@ -213,12 +219,15 @@ class Remote(Target):
     def _attempt(self, host: _Host, hello: bytes, outcomes: queue.SimpleQueue[_Attempt]) -> None:
         link = None
         try:
+            began = time.monotonic()
             link = host.connect(hello)
+            delay_s = max(0.0, time.monotonic() - began - PROBE_INTERVAL_S)
             if isinstance(link.greeting, Failure):
                 outcomes.put(_Attempt(host, link, link.greeting.code is Code.PERMISSION))
                 return
             if self.has_failover and not host.is_good:
                 host.check(link)
+                host.good_until += delay_s  # the probe will need as long to connect
             outcomes.put(_Attempt(host, link, host.is_good))
         except OSError as error:
             host.good_until = -math.inf
@@ -230,6 +239,7 @@ class Remote(Target):
         with self._lock:
             self._prefer(host)
             host.clients.add(client)
+            self._dialling.discard(client)
             if self.has_failover and not host.is_watched:
                 start_thread(self._watch, host, hello)
                 host.is_watched = True
@@ -249,6 +259,8 @@ class Remote(Target):
             time.sleep(WATCH_INTERVAL_S)
             with self._lock:
                 if not host.clients:
+                    if self._dialling and host.is_good:
+                        continue
                     host.is_watched = False
                     has_ended.set()
                     return

@@ -138,3 +138,53 @@ def test_many_threads_stay_below_the_logins_that_sshd_takes_at_once(daemons, mon
         list(threads.map(client.call, ["whoami"] * 16))
     assert len(daemons[0].params("whoami")) == 16
     assert not has_dropped.is_set()
+
+
+class Logins:
+    """Each one takes three seconds on a clock that otherwise stands still. The watcher looks at its
+    host several times meanwhile."""
+
+    def __init__(self, monkeypatch):
+        self.now = 0.0
+        self.step_s = 3.0
+        self.begun = threading.Semaphore(0)
+        self.ended = threading.Semaphore(0)
+        clock = SimpleNamespace(monotonic=lambda: self.now, sleep=time.sleep)
+        for name, value in {"time": clock, "Link": self.log_in, "HEAD_START_S": 60.0}.items():
+            monkeypatch.setattr(hosts, name, value)
+        monkeypatch.setattr(hosts, "WATCH_INTERVAL_S", 0.005)
+        monkeypatch.setattr(hosts, "PROBE_INTERVAL_S", 0.05)
+
+    def log_in(self, transport, first_message):
+        self.now += self.step_s
+        self.begun.release()
+        time.sleep(0.05)  # so that the watcher looks at the host during the login
+        link = Link(transport, first_message)
+        self.ended.release()
+        return link
+
+
+def test_a_host_is_not_left_because_its_probe_logs_in_as_slowly_as_its_client(daemons, monkeypatch):
+    logins = Logins(monkeypatch)
+    with hosts.Remote(ADDRESSES).dial():
+        for _ in ("client", "probe"):
+            logins.ended.acquire()
+        assert logins.now == 2 * logins.step_s
+        assert daemons[1].connections == 0
+
+
+@pytest.mark.usefixtures("daemons")
+def test_the_probe_goes_on_while_a_connection_is_replaced(monkeypatch):
+    logins = Logins(monkeypatch)
+    logins.step_s = 0.0
+    remote = hosts.Remote(ADDRESSES)
+    with remote.dial() as old:
+        old.setblocking(True)
+        assert old.recv(65_536)
+        for _ in ("client", "probe"):
+            logins.begun.acquire()
+            logins.ended.acquire()
+        new = remote.dial()
+        logins.begun.acquire()
+    with new:
+        assert not logins.begun.acquire(timeout=0.25)
