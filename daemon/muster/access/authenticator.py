@@ -90,9 +90,11 @@ class Authenticator:
                 tried_at = now
                 await self._table.confirm()
             async with trio.open_nursery() as nursery:
-                for stored in (self._table, *self._keys.values()):
+                if now - self._table.used_at < IN_USE_S:
+                    nursery.start_soon(self._table.confirm)
+                for stored in self._keys.values():
                     if now - stored.used_at < IN_USE_S:
-                        nursery.start_soon(stored.confirm)
+                        nursery.start_soon(stored.refresh)
             if self._used:
                 self._report_expiring()
 

@@ -1,9 +1,9 @@
 """This node's copies of the keys that say who may do what.
 
-A copy is *confirmed* by a linearizable read. That happens at each login, and once a second while a
-connection depends on it. Logins that come together share a read, so a flood of them costs the
-leader at most one read in `READ_INTERVAL_S` for each key. Without a quorum, the copy stays as it
-is, or comes from this node's replica of the store.
+A copy is *confirmed* by a linearizable read. That happens at each login. Logins that come together
+share a read, so a flood of them costs the leader at most one read in `READ_INTERVAL_S` for each
+key. While a connection depends on a copy, it is confirmed or *refreshed* once a second. Without a
+quorum, the copy stays as it is, or comes from this node's replica of the store.
 """
 
 from __future__ import annotations
@@ -23,6 +23,9 @@ READ_INTERVAL_S: Final = 0.02
 
 READ_TIMEOUT_S: Final = 1.5
 """A login waits so long for a quorum: one election. It waits as long again for the log's replay."""
+
+REPLICA_AGE_S_MAX: Final = 1.0
+"""A replica that had every commit so long ago still serves to refresh a copy."""
 
 T = TypeVar("T")
 
@@ -66,6 +69,26 @@ class StoredKey(Generic[T]):
             self._attempted_at = self._clock.now()
             await self._read()
             self._finished = self._attempts
+
+    async def refresh(self) -> None:
+        """Read the key from this node's replica if that is current, and otherwise `confirm` it.
+        Each program has three keys on each host, so this spares the leader many reads."""
+        async with self._lock:  # or a login's earlier read could undo this one
+            if await self._read_replica():
+                return
+        await self.confirm()
+
+    async def _read_replica(self) -> bool:
+        """Whether the replica is current."""
+        local = None
+        if (store := self._node.store()) is not None:
+            with contextlib.suppress(MusterError):  # it has no usable replica
+                local = await store.read_causal(self._operation, max(self._revision, 0))
+        if local is None or local[1] > REPLICA_AGE_S_MAX:
+            return False
+        if local[0].revision > self._revision:
+            self._take(local[0])
+        return True
 
     async def _read(self) -> None:
         store = self._node.store()

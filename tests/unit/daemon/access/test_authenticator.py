@@ -92,6 +92,9 @@ class Cluster:
         self.control = str(directory / "m.sock")
         self.keys = {}
         self.has_quorum = True
+        self.replica = None
+        """Returns the revision, the keys and the age of this node's own state, if it has one."""
+        self.quorum_reads = 0
         self.notices = []
         self.node = FakeNode(
             entropy=SystemEntropy(),
@@ -136,11 +139,21 @@ class Cluster:
     async def submit(self, command, **_):
         if not self.has_quorum:
             raise Refused("not-quorate", "not quorate")
-        if isinstance(command.operation, List):
-            keys = [key for key in self.keys if key.startswith(command.operation.prefix)]
-            return Done(1, entries=tuple(KeyValue(k, self.keys[k], 1, 1, 1, 0.0) for k in keys))
-        key = command.operation.key
-        return Done(1, KeyValue(key, self.keys[key], 1, 1, 1, 0.0) if key in self.keys else None)
+        self.quorum_reads += 1
+        return self._read(1, self.keys, command.operation)
+
+    def _read(self, revision, keys, operation):
+        if isinstance(operation, List):
+            listed = [key for key in keys if key.startswith(operation.prefix)]
+            return Done(revision, entries=tuple(KeyValue(k, keys[k], 1, 1, 1, 0.0) for k in listed))
+        key = operation.key
+        return Done(revision, KeyValue(key, keys[key], 1, 1, 1, 0.0) if key in keys else None)
+
+    async def read_causal(self, operation, _revision):
+        if self.replica is None:
+            return None
+        revision, keys, age_s = self.replica()
+        return self._read(revision, keys, operation), age_s
 
     async def read_stale(self, _operation, **_):
         raise Refused("unsupported", "this node has no replica")
@@ -351,6 +364,29 @@ async def test_a_watch_ends_within_5_s_of_losing_its_right(cluster, autojump_clo
     assert answer.code is Code.PERMISSION
     assert after_s <= 5
     assert TOKEN.secret not in repr(cluster.notices)
+
+
+@pytest.mark.parametrize("replica", ["none", "current", "outdated"])
+async def test_a_program_loses_its_right_within_5_s_and_a_current_replica_spares_the_leader(
+    cluster, autojump_clock, replica
+):
+    autojump_clock.autojump_threshold = 0.001
+    token = cluster.declare("web", "use")
+    old = dict(cluster.keys)
+    cluster.replica = {
+        "none": None,
+        "current": lambda: (1 if cluster.keys == old else 2, cluster.keys, 0.1),
+        "outdated": lambda: (2, old, 2.0),
+    }[replica]
+
+    def revoke():
+        cluster.quorum_reads = 0
+        cluster.declare("web")
+
+    answer, after_s = await watch_ends_after_s(cluster, token, revoke)
+    assert answer.code is Code.PERMISSION
+    assert after_s <= 5
+    assert (cluster.quorum_reads == 0) == (replica == "current")
 
 
 async def test_an_expired_token_is_refused(cluster):
