@@ -148,13 +148,13 @@ def test_mapped_files_and_outside_writers_are_found(program, tmp_path):
     files = {file.stat().st_ino for file in tmp_path.iterdir() if file.name.isdigit()}
     assert files <= mapped(program)
     identities = {(tmp_path.stat().st_dev, inode) for inode in files}
-    assert outside_writer(program, identities) == ""
+    assert outside_writer(program, lambda: identities) == ""
     with running("processes", sys.executable, "-c", WRITER, str(tmp_path)) as other:
         wait_for(lambda: len(counts(tmp_path)) == 4, 20, "its start")
         files = {file.stat().st_ino for file in tmp_path.iterdir()} - files
         identities = {(tmp_path.stat().st_dev, inode) for inode in files}
-        assert outside_writer(program, identities).startswith("python")
-        assert outside_writer(other, identities) == ""
+        assert outside_writer(program, lambda: identities).startswith("python")
+        assert outside_writer(other, lambda: identities) == ""
 
 
 @pytest.mark.parametrize("way", ["cgroup", "processes"])
@@ -167,8 +167,40 @@ def test_a_process_that_the_program_has_just_started_is_no_outside_writer(
         wait_for(file.exists, 20, "its start")
         lists = iter([set(), processes(source)])
         monkeypatch.setattr(freeze, "processes", lambda _: next(lists))
-        assert outside_writer(source, {(file.stat().st_dev, file.stat().st_ino)}) == ""
+        assert outside_writer(source, lambda: {(file.stat().st_dev, file.stat().st_ino)}) == ""
         assert not list(lists)
+
+
+def test_a_stranger_that_gets_the_inode_of_a_deleted_file_is_no_outside_writer(tmp_path):
+    """SQLite deletes its journal at each commit, and ext4 reuses the inode at once."""
+    file = tmp_path / "log"
+    with (
+        running("processes", "sleep", "1000") as source,
+        running("processes", "sh", "-c", f"exec sleep 1000 > {file}"),
+    ):
+        wait_for(file.exists, 20, "its start")
+        inodes = {(file.stat().st_dev, file.stat().st_ino)}
+        wait_for(lambda: outside_writer(source, lambda: inodes) == "sleep", 20, "it is not found")
+        assert outside_writer(source, iter([inodes, set()]).__next__) == ""
+
+
+def test_processes_that_start_during_the_listing_cost_no_further_listing(tmp_path):
+    """Listing a large volume takes a minute, in which PHP starts workers that all have its log."""
+    gate, log = tmp_path / "gate", tmp_path / "log"
+    os.mkfifo(gate)
+    log.touch()
+    script = f"read _ < {gate}; exec >> {log}; sleep 1000 & sleep 1000 & echo started; wait"
+    listings = []
+
+    def list_files():
+        if not listings:
+            gate.write_text("\n")
+            wait_for(log.read_text, 20, "its workers")
+        listings.append({(log.stat().st_dev, log.stat().st_ino)})
+        return listings[-1]
+
+    with running("processes", "sh", "-c", script) as source:
+        assert (outside_writer(source, list_files), len(listings)) == ("", 1)
 
 
 def test_a_program_freezes_although_it_waits_for_a_child_of_vfork(tmp_path):

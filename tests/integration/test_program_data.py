@@ -147,11 +147,13 @@ def test_edits_of_a_stopped_program_follow_it_and_a_scrub_repairs_its_replica(ma
     host = muster(first, "start", "app").partition("runs on ")[2][:2]
     here, there = (n1, n2) if host == "n1" else (n2, n1)
     muster(first, "data", "sync", "app")
+    assert "kept aside" not in muster(first, "data")
     (there / "db/table").write_text("Edited on n3")
     assert "db/table differed" in muster(first, "data", "verify", "app")
     for name in ("db", "files"):
         for other in (there, n3):
             subprocess.run(["diff", "-r", here / name, other / name], check=True)
     assert (here / "db/table").read_text() == "edited on n3"
-    assert "kept aside" not in muster(first, "data")
+    (aside,) = (there / ".db.muster").glob("aside-*")
+    assert (aside / "table").read_text() == "Edited on n3"
     wait_for(lambda: "was repaired" in muster(first, "events"), IN_TIME_S, "there is no event")

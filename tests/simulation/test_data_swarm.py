@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from muster_simulator.machines.volumes_swarm import (
     FAULTS,
     LATER_FAULTS,
@@ -11,6 +13,7 @@ from muster_simulator.machines.volumes_swarm import (
 )
 
 
+@pytest.mark.slow
 def test_a_random_run_holds_and_shows_something() -> None:
     run = VolumesRun(generate_options(1))
     run.run()
@@ -27,6 +30,7 @@ def test_generated_runs_have_all_programs_and_all_faults_but_one() -> None:
     assert {name for each in options for name in each.programs} == {*PROGRAMS}
 
 
+@pytest.mark.slow
 def test_a_leader_that_is_elected_long_after_a_restore_hears_all_hosts_before_a_start() -> None:
     """The first host to report to it has older data than the two others."""
     run = VolumesRun(generate_options(8043735))

@@ -19,7 +19,7 @@ import re
 import signal
 import subprocess
 import time
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 from typing import Final
 
@@ -142,19 +142,35 @@ def mapped(source: Source, *, only_writable: bool = True) -> set[int]:
     return inodes
 
 
-def outside_writer(source: Source, files: Collection[tuple[int, int]]) -> str:
-    """The command of a process outside of the program that has one of these files open for writing.
+def outside_writer(source: Source, list_files: Callable[[], Collection[tuple[int, int]]]) -> str:
+    """The command of a process outside of the program that has one of its files open for writing.
 
-    `files`: device and inode of each, because containers have other paths. "": there is none.
+    `list_files` returns the device and inode of each, because containers have other paths. "":
+    there is no such process.
     """
+    files = list_files()
     own = {os.getpid(), *processes(source)}
     for path in glob.iglob("/proc/[0-9]*/fdinfo/*"):  # noqa: PTH207 (processes end meanwhile)
-        _, _, pid, _, number = path.split("/")
+        info = Path(path)
+        process = info.parents[1]
+        if int(process.name) in own or (written := _written_file(info)) not in files:
+            continue
+        # Both lists are old. The program may have started this process since, or deleted a file
+        # whose inode now belongs to another one. Listing the files is slow, so it comes last.
+        own |= processes(source)
+        if int(process.name) in own:
+            continue
+        files = list_files()
         with contextlib.suppress(OSError):
-            if int(pid) in own or not int(Path(path).read_text().split()[3], 8) & os.O_ACCMODE:
-                continue
-            status = Path(f"/proc/{pid}/fd/{number}").stat()
-            # Ask again for its processes: it may have just started this one.
-            if (status.st_dev, status.st_ino) in files and int(pid) not in processes(source):
-                return Path(f"/proc/{pid}/comm").read_text().strip()
+            if written in files and written == _written_file(info):
+                return (process / "comm").read_text().strip()
     return ""
+
+
+def _written_file(info: Path) -> tuple[int, int] | None:
+    """The device and inode behind /proc/PID/fdinfo/N; None if it is read-only, or closed."""
+    with contextlib.suppress(OSError):
+        if int(info.read_text().split()[3], 8) & os.O_ACCMODE:
+            status = (info.parents[1] / "fd" / info.name).stat()
+            return status.st_dev, status.st_ino
+    return None

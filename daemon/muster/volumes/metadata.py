@@ -13,7 +13,7 @@ For `/srv/wiki`, that is `/srv/.wiki.muster/`:
     btrfs.*    the image of the btrfs engine, and its catalog
     conversion the copy for another engine, and its stamps (`conversion`)
     aside-…    a complete former directory; its time stamp is that of its contents, or 0 if no
-               program of muster has written them
+               program of muster has written them. With `-foreign`, only some files (`foreign`)
 
 Each further directory of a volume has such a folder, too, with `clock`, `stage` and `aside-…`.
 
@@ -176,12 +176,23 @@ class VolumeMetadata:
     def check_not_hidden(self, at_least: VolumeVersion) -> None:
         """The paths must still lead to the volume that was `opened`, and that a program has got. A
         disk that is mounted late may have an older one. Errors: LocalError."""
-        named = VolumeMetadata(*self.directories)
-        pairs = zip(self.names, self.paths, strict=True)
-        is_same = all(name.exists() and name.samefile(path) for name, path in pairs)
-        if not is_same or named.read().mark < at_least:
+        if VolumeMetadata(*self.directories).read().mark < at_least or self.is_hidden():
             reason = f"{self.directory} is no longer the directory in which the program began"
             raise LocalError(f"{reason}: undo the mount, unmount or rename above it")
+
+    def is_hidden(self) -> bool:
+        """Whether the paths lead elsewhere since the folders were `opened`."""
+        pairs = zip(self.names, self.paths, strict=True)
+        return not all(name.exists() and name.samefile(path) for name, path in pairs)
+
+    def applied_ns(self) -> int:
+        """When a snapshot last went into these files; 0 unless they are a complete replica."""
+        mark = self.path / "mark"
+        state = _STATES.decode(mark.read_bytes()) if mark.exists() else VolumeState()
+        if state.mark == NO_MARK or state.has_run:
+            return 0
+        stamp = mark.stat().st_mtime_ns
+        return stamp if stamp % 10**9 else stamp + 10**9 - 1  # a further disk may have finer stamps
 
     def free_bytes(self) -> int:
         """The free space of the volume's file systems."""

@@ -20,9 +20,9 @@ from msgspec.structs import replace
 from muster.base.files import NO_SPACE
 from muster.base.mounts import mounts
 from muster.volumes import channel as wire
-from muster.volumes import precopy
+from muster.volumes import foreign, precopy, replica
 from muster.volumes.channel import Channel, End, Record
-from muster.volumes.files import Volume, acl_value
+from muster.volumes.files import TOP, Volume, acl_value
 from muster.volumes.manifest import Contents, Manifest
 from muster.volumes.messages import HEARTBEAT_INTERVAL_S, Report, printable, reason
 from muster.volumes.metadata import VolumeMetadata, VolumeState
@@ -69,6 +69,9 @@ class Receiver:
         self._precopy: Sequence[Path] = ()
         """The directories of a pre-copy that is under way."""
         self._read_ahead: Contents = {}
+        self._foreign = dict[bytes, os.stat_result]()
+        self._doomed = set[bytes]()
+        """The foreign paths that the next snapshot destroys."""
 
     def run(self) -> None:
         precopy.discard_locked(self._metadata, self._heartbeat)
@@ -134,6 +137,11 @@ class Receiver:
         metadata = self._metadata
         offer = self._offer
         try:
+            if (metadata.path / "journal").exists():  # afterwards, no path would look foreign
+                found = foreign.find(metadata, self._heartbeat)
+                files = {path for path, each in found.items() if not stat.S_ISDIR(each.st_mode)}
+                files -= replica.journal_paths(metadata, self._heartbeat)
+                foreign.keep(metadata, files, self._heartbeat)
             replay_journal(metadata, self._heartbeat)
         except (OSError, RemoteError, StorageCorrupt) as error:
             if isinstance(error, OSError) and error.errno in NO_SPACE:
@@ -146,6 +154,8 @@ class Receiver:
         if verdict == "refuse":
             raise LocalError(f"{metadata.directory} has the data of a later start")
         if present is not None and verdict == "take" and self._may_overwrite(present):
+            if metadata.seal() is None:  # otherwise, the seal has shown that nothing is foreign
+                self._foreign = foreign.find(metadata, self._heartbeat)
             self._allow_writes()
             return
         free_bytes = metadata.free_bytes()
@@ -166,6 +176,8 @@ class Receiver:
     def _check_no_mounts(self) -> None:
         """A bind mount has the device of the replica, but its files belong to somebody else, and a
         snapshot would delete them. Errors: LocalError."""
+        if self._metadata.is_hidden():  # the next connection examines that disk
+            raise TaggedError(say(Code.REPLICA_CHANGED, path=self._volume.display_path(TOP)))
         below = tuple(f"{os.path.realpath(each)}/" for each in self._metadata.directories)
         for path in (each.path for each in mounts() if each.path.startswith(below)):
             name = printable(os.fsencode(path))
@@ -221,6 +233,8 @@ class Receiver:
         if end.is_precopy:
             self._reply()
             return
+        self._check_no_mounts()  # the transfer may have taken long
+        self._foreign, self._doomed = {}, set()
         is_final = end.mark.number >= LIVE - 1
         if is_final:  # an export may hold the files
             self._on_report(replace(self._latest, is_awaited=True))
@@ -250,8 +264,13 @@ class Receiver:
         return newest
 
     def _accepted(self, records: Iterable[Record]) -> Iterator[Record]:
-        """The same records. Errors: LocalError if this host does not take one."""
+        """The same records. After the last one, the foreign files that they destroy are kept
+        aside. Errors: LocalError if this host does not take one."""
         for record in records:
+            old = self._foreign.get(record.path)
+            has_old_size = old and isinstance(record, wire.File) and record.size == old.st_size
+            if old and not (has_old_size or isinstance(record, wire.Directory)):
+                self._doomed.add(record.path)
             if os.geteuid() == 0 and (meta := getattr(record, "meta", None)):
                 # Packages leave the top directory to root.
                 is_top = record.path in self._volume.tops and meta.user == "root"
@@ -270,6 +289,7 @@ class Receiver:
                     reason = str(error).replace("this host", "the other host")
                     raise LocalError(f"{reason}, which {path} needs: create it") from error
             yield record
+        foreign.keep(self._metadata, self._doomed, self._heartbeat)
 
     # --- requests -----------------------------------------------------------------------------
 
@@ -325,6 +345,7 @@ class Receiver:
 
     def _describe(self, paths: Container[bytes] | None) -> None:
         """Describe the replica again. If somebody has changed it, all files are read."""
+        self._foreign = foreign.find(self._metadata, self._heartbeat)
         before = self._last_ctime
         if before is not None:
             self._last_ctime = self._last_change()[0]

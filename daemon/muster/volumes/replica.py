@@ -151,6 +151,12 @@ def apply(metadata: VolumeMetadata, on_progress: Callable[[], None] = lambda: No
     journal.unlink()
 
 
+def journal_paths(metadata: VolumeMetadata, on_progress: Callable[[], None]) -> set[bytes]:
+    """The paths that the journal changes. Errors: StorageCorrupt, OSError."""
+    with (metadata.path / "journal").open("rb") as file:
+        return {record.path for record in _records(file, on_progress)}
+
+
 def _records(file: IO[bytes], on_progress: Callable[[], None]) -> Iterator[Record]:
     file.seek(HEADER_BYTES)
     while any(head := file.read(_HEAD.size)):  # after the last one, only reserved space follows

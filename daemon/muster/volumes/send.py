@@ -96,6 +96,11 @@ class Sender:
     def run(self, orders: int) -> None:
         begin = self._begin
         channel = self._channel
+        try:
+            self._check_not_hidden()
+        except UsageError as error:  # end now, or the open folder keeps the wrong disk mounted
+            self._on_report(Report(why_not=reason(error), is_lasting=True))
+            return
         local = self._metadata.inspect(on_progress=self._heartbeat)
         if begin.hands_over:
             self._check_seal(local)

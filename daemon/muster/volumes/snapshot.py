@@ -137,8 +137,7 @@ class Snapshots:
             self._send(None)
             return time.time(), 0.0
         if time.monotonic() >= self._writers_check_at:
-            inodes = {(each.st_dev, each.st_ino) for _, each, _ in self._volume.walk()}
-            if name := outside_writer(source, inodes):
+            if name := outside_writer(source, self._inodes):
                 raise UsageError(f"{name} writes its files, but is no process of the program")
             self._writers_check_at = time.monotonic() + WRITERS_CHECK_INTERVAL_S
         for _ in range(SCANS_MAX):
@@ -165,6 +164,9 @@ class Snapshots:
         """Send what differs in a running program's files, after `take` has raised OverLimit. The
         result is not consistent, so the caller must not end the snapshot."""
         self._send(source, is_limited=False)
+
+    def _inodes(self) -> set[tuple[int, int]]:
+        return {(each.st_dev, each.st_ino) for _, each, _ in self._volume.walk()}
 
     def _send(self, source: Source | None, *, is_limited: bool = True) -> bool:
         """Send all that differs now, and return whether anything did. `source`: what may run."""

@@ -145,7 +145,7 @@ def _leave_arguments(parser: Parser) -> None:
     parser.add_argument(
         "--force",
         action="store_true",
-        help="leave even if this node cannot first stop being a voter",
+        help="leave even if this loses the data of volumes, or this node remains a voter",
     )
 
 

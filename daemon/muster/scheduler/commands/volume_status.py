@@ -162,13 +162,14 @@ def replicas_text(row: DataRow, *, why: bool = True) -> str:
 
 
 def _set_aside(row: DataRow) -> list[Block]:
-    from muster_protocol.programs.rules.storage import CONVERTED_SUFFIX, IMAGE_MARK
+    from muster_protocol.programs.rules.storage import CONVERTED_SUFFIX, FOREIGN_SUFFIX, IMAGE_MARK
 
     unless = "unless you need its snapshots"
     hints = {
         IMAGE_MARK + CONVERTED_SUFFIX: f"the old image: you can delete it, {unless}",
         IMAGE_MARK: "the old image, which may have data that no other host has",
         CONVERTED_SUFFIX: "the old engine's copy: you can delete it",
+        FOREIGN_SUFFIX: "only the files that were written into its replica",
     }
 
     def hint(path: str) -> str:

@@ -8,13 +8,14 @@ from muster.scheduler.handlers.ports import ProgramHandlerContext
 from muster.scheduler.handlers.volume_status import data_row
 from muster_protocol.control.programs import DataRow
 from muster_protocol.errors import Refused
+from muster_protocol.programs.records import LIVE
 
 
 async def why_volumes_need(node: ProgramHandlerContext) -> str:
     """Why volumes cannot do without this host; "" if they can. Without a leader, only a host with
     instances objects."""
     link = node.worker_link()
-    if link is None or link.renewal is None:
+    if link is None:
         return ""
     try:
         overview = await link.overview(deadline=node.clock.now() + OVERVIEW_TIMEOUT_S)
@@ -29,6 +30,8 @@ async def why_volumes_need(node: ProgramHandlerContext) -> str:
 def _needs(row: DataRow, host: str) -> bool:
     if row.node:
         return row.node == host
+    if row.home == host and all(each.node != host for each in row.hosts):  # its worker is off
+        return not any(each.mark.number == LIVE for each in row.hosts)
     newest = max(((each.mark, each.edits) for each in row.hosts), default=None)
     holders = [each for each in row.hosts if (each.mark, each.edits) == newest]
     return len(holders) == 1 and holders[0].node == host

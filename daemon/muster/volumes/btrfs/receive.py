@@ -23,7 +23,7 @@ from muster.volumes.btrfs.upkeep import GROW, PRUNING_FRACTION, Upkeep
 from muster.volumes.btrfs.verification import Reading
 from muster.volumes.channel import Channel, Offer
 from muster.volumes.messages import HEARTBEAT_INTERVAL_S, Begin, Report
-from muster.volumes.metadata import VolumeState
+from muster.volumes.metadata import VolumeMetadata, VolumeState
 from muster.volumes.progress import with_progress
 from muster_protocol.errors import LocalError, RemoteError
 from muster_protocol.programs.records import LIVE
@@ -113,6 +113,9 @@ class Receiver:
             lacks_edits = offer.base.lacks(mark, catalog.edits)
             if verdict == "aside" or lacks_edits or not store.demote(catalog):
                 store.set_aside(catalog)
+            for directory in store.metadata.directories:  # this disk may have been mounted late
+                if directory.exists() and any(directory.iterdir()):
+                    VolumeMetadata(directory).retire()
 
     # --- snapshots ----------------------------------------------------------------------------
 

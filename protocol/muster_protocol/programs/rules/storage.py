@@ -23,6 +23,9 @@ RETAINED_MAX: Final = 500
 CONVERTED_SUFFIX: Final = "-converted"
 """It ends the name of a volume that is kept aside only because another engine has replaced it."""
 
+FOREIGN_SUFFIX: Final = "-foreign"
+"""It ends the name of a folder with the files that somebody else has written into a replica."""
+
 IMAGE_MARK: Final = "-image"
 """It is in the name of a folder that is kept aside with a whole image, before any suffix."""
 

@@ -15,6 +15,7 @@ from muster.volumes.metadata import VolumeMetadata
 from muster_protocol.errors import LocalError, MusterError
 from muster_protocol.programs.records import LIVE, NO_MARK, VolumeVersion
 from testkit.engines import IMAGE_BYTES, move_at_random, three_hosts
+from testkit.file_systems import let_stamps_age
 
 pytestmark = pytest.mark.slow
 
@@ -109,6 +110,21 @@ def test_an_edit_without_which_the_program_has_started_is_kept_aside(hosts):
     with b.to(a, 2, base=FINAL) as connection:
         connection.snapshot()
     assert a.kept_aside("file") == ["edited"]
+
+
+def test_files_that_were_written_to_the_directory_of_a_replica_are_kept_aside(hosts):
+    """The replica is on a disk that was mounted over the running program."""
+    a, b, _ = hosts
+    with a.to(b, 1) as connection:
+        connection.snapshot()
+    b.data.mkdir(exist_ok=True)
+    let_stamps_age(b.data)
+    (b.data / "upload").write_text("acknowledged")
+    for _ in range(2):
+        with a.to(b, 1) as connection:
+            assert not connection.snapshot().why_not
+    assert b.exported() == a.files()
+    assert b.kept_aside("upload") == ["acknowledged"]
 
 
 def test_a_replica_is_passed_on_with_its_version_for_a_trial(hosts):
@@ -208,6 +224,7 @@ def test_a_disk_that_is_mounted_late_does_not_replace_the_replica(tmp_path, conn
                 report = connection.snapshot()
         if connects_again:
             with a.to(b, 2) as connection:
-                report = connection.snapshot()
+                report = connection.first  # a sender that stayed would keep that disk busy
+        assert report.is_lasting
         assert "no longer the directory in which the program began" in report.why_not
         assert (b.data / "file").read_text() == "new"

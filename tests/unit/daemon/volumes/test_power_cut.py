@@ -89,6 +89,7 @@ def make_disks(mounts: Mounts, tmp_path_factory: pytest.TempPathFactory) -> Iter
         yield directory
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(50))
 def test_a_power_cut_leaves_a_complete_snapshot_and_none_that_was_confirmed_is_lost(
     mounts: Mounts, disks: Path, tmp_path: Path, seed: int
