@@ -23,7 +23,7 @@ import pytest
 from hostkit.network import can_make_namespaces, lan, nodes_on
 from muster.node.commands.local_cluster import LocalCluster, ask, wait_for
 from muster.postgres import scram
-from muster.postgres.server import config, consumers, copies, passwords, repairs
+from muster.postgres.server import config, consumers, copies, passwords, pooled_sessions, repairs
 from muster.postgres.server.place import PSQL, Place, run_tool
 
 pytestmark = [
@@ -38,6 +38,24 @@ pytestmark = [
 MUSTER = (sys.executable, "-m", "muster.control.cli.main")
 AS_POSTGRES = ("unshare", "--map-user=postgres", "--map-group=postgres")
 """PostgreSQL refuses root, and the real user postgres may be unable to read this clone."""
+
+DROP_SLOTS = """
+DO $$
+DECLARE slot name;
+BEGIN
+    FOR slot IN SELECT slot_name FROM pg_replication_slots LOOP
+        LOOP
+            PERFORM pg_terminate_backend(active_pid) FROM pg_replication_slots
+                WHERE slot_name = slot AND active;
+            BEGIN
+                PERFORM pg_drop_replication_slot(slot);
+                EXIT;
+            EXCEPTION WHEN object_in_use THEN  -- its standby has connected again
+            END;
+        END LOOP;
+    END LOOP;
+END $$
+"""
 
 
 @pytest.fixture
@@ -223,6 +241,49 @@ def test_after_a_crash_of_patroni_only_the_successor_confirms_commits(hosts: Loc
     assert postmaster.is_running()
 
 
+def test_a_subscriber_does_not_confirm_commits_in_place_of_a_standby(hosts: LocalCluster) -> None:
+    """Both standbys are away, so Patroni would accept any replication client."""
+    muster = functools.partial(run_muster, hosts)
+
+    def sql(statement: str) -> str:
+        return muster("postgres psql db -- -Atq -c", statement).strip()
+
+    def attempts() -> int:
+        return muster("logs cdc").count("pg_hba.conf rejects connection")
+
+    muster("postgres create db")
+    muster("postgres ctl db -- edit-config --force --pg wal_level=logical")
+    wait_for(lambda: "needs a restart" in muster("postgres status"), 60, "it is not applied")
+    muster("restart db")
+    sql("CREATE ROLE cdc LOGIN REPLICATION PASSWORD 'tea'")
+    primary = json.loads(muster("--json postgres status"))["databases"][0]["primary"]
+    standbys = [node for node in hosts.nodes if node.name != primary]
+    login = f"host={sql('SHOW listen_addresses').split(',')[0]} user=cdc password=tea"
+    follow = "pg_recvlogical --slot=cdc --create-slot --start --file=- --fsync-interval=1 -s1"
+    muster(f"run --name cdc --on {primary} -- {follow} --dbname", f"{login} dbname=postgres")
+    streams = "SELECT count(*) FROM pg_stat_replication WHERE usename = 'cdc' AND sent_lsn > '0/0'"
+    wait_for(lambda: sql(streams) == "1", 60, "the subscriber does not stream")
+
+    for node in standbys:
+        node.worker.terminate()
+    wait_for(attempts, 120, "the subscriber stays connected")
+    argv = [*MUSTER, "--socket", hosts.nodes[1].socket, "postgres", "psql", "db", "--", "-c"]
+    with contextlib.ExitStack() as stack:
+        commit = stack.enter_context(subprocess.Popen([*argv, "CREATE TABLE later ()"]))
+        stack.callback(commit.kill)
+        waits = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
+        wait_for(lambda: sql(f"{waits} AND query ~ 'later'") == "1", 60, "the commit does not wait")
+        before = attempts()
+        wait_for(lambda: attempts() > before, 60, "the subscriber does not try again")
+        assert commit.poll() is None
+
+        for node in standbys:
+            node.worker.wait(60)
+            node.start_worker()
+        assert commit.wait(120) == 0
+    wait_for(lambda: sql(streams) == "1", 60, "the subscriber does not return")
+
+
 def test_a_database_repairs_or_reports_what_patroni_overlooks(hosts: LocalCluster) -> None:
     muster = functools.partial(run_muster, hosts)
 
@@ -255,11 +316,7 @@ def test_a_database_repairs_or_reports_what_patroni_overlooks(hosts: LocalCluste
     sql("ALTER ROLE blog CONNECTION LIMIT 50")
 
     # The roles of another cluster arrive, and the slots are lost.
-    sql(
-        "ALTER ROLE replicator NOLOGIN PASSWORD 'of-the-old-cluster';"
-        "SELECT pg_terminate_backend(pid, 30000) FROM pg_stat_replication;"
-        "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE NOT active"
-    )
+    sql(f"ALTER ROLE replicator NOLOGIN PASSWORD 'of-the-old-cluster'; {DROP_SLOTS}")
     await_standbys()
     assert sql(limits) == "{77,50}"
 
@@ -464,6 +521,41 @@ def test_no_log_and_no_statistics_get_the_hash_of_a_password(tmp_path: Path) -> 
     assert "SCRAM" not in (tmp_path / "log").read_text()
 
 
+@pytest.mark.usefixtures("place")
+def test_a_closing_gate_ends_only_the_idle_sessions_of_its_pools(tmp_path: Path, monkeypatch):
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        monkeypatch.setenv("PGPORT", str(free.getsockname()[1]))
+    pg_ctl = *AS_POSTGRES, "pg_ctl", "-l", tmp_path / "log"
+    run_tool(*AS_POSTGRES, "initdb", "--no-sync")
+    (tmp_path / "data/postgresql.auto.conf").write_text(
+        f"listen_addresses='127.0.0.1'\nunix_socket_directories='{tmp_path}'\nfsync=off\n"
+    )
+    sessions = {
+        "pooled": ("127.0.0.1", "SELECT;"),
+        "transaction": ("127.0.0.1", "BEGIN;"),
+        "direct": (tmp_path, "SELECT;"),
+    }
+
+    def waiting() -> set[str]:
+        has_waited = "state ~ 'idle' AND state_change < now() - interval '1 s'"
+        query = f"SELECT application_name FROM pg_stat_activity WHERE {has_waited}"
+        return set(run_tool(*PSQL, text=query).split())
+
+    run_tool(*pg_ctl, "start")
+    with contextlib.ExitStack() as stack:
+        stack.callback(run_tool, *pg_ctl, "stop", "--mode=immediate")
+        for name, (host, statement) in sessions.items():
+            argv = *PSQL, f"--dbname=host={host} application_name={name}"
+            session = stack.enter_context(subprocess.Popen(argv, stdin=subprocess.PIPE, bufsize=0))
+            session.stdin.write(f"{statement}\n".encode())
+        wait_for(lambda: waiting() == set(sessions), 60, "the sessions do not begin")
+        pooled_sessions.end_when_idle("127.0.0.1", 1.0, age_s=3600)
+        assert waiting() == set(sessions), "a young session may belong to a single request"
+        pooled_sessions.end_when_idle("127.0.0.1", 1.0, age_s=0)
+        wait_for(lambda: "pooled" not in waiting(), 60, "the pool keeps its session")
+        assert waiting() == {"transaction", "direct"}
+
+
 @pytest.mark.parametrize("is_new", [True, False])
 def test_defaults_for_applications_do_not_reach_the_sessions_of_patroni(place, is_new) -> None:
     """With another DateStyle, Patroni gave no status. With serializable, it lost its standbys."""
@@ -518,15 +610,16 @@ def test_a_consumer_that_confirms_nothing_does_not_hold_up_a_shutdown(place: Pla
         watcher.poll(next(moments))
         return not psutil.pid_exists(int(pid))
 
-    with contextlib.ExitStack() as stack:
+    # The clients end last. Without them, the server would finish its shutdown by itself.
+    with contextlib.ExitStack() as clients, contextlib.ExitStack() as server:
         run_tool(*pg_ctl, "start")
-        stack.callback(run_tool, *pg_ctl, "stop", "--mode=immediate")
+        server.callback(run_tool, *pg_ctl, "stop", "--mode=immediate")
         for user in ("cdc", "replicator"):
             run_tool(*PSQL, text=f"CREATE ROLE {user} LOGIN REPLICATION")
             options = f"--username={user}", f"--slot={user}", "--dbname=postgres", "--file=-"
             argv = "pg_recvlogical", *options, "--create-slot", "--start", "--no-loop"
-            client = stack.enter_context(subprocess.Popen(argv, stdout=subprocess.DEVNULL))
-            stack.callback(client.kill)
+            client = clients.enter_context(subprocess.Popen(argv, stdout=subprocess.DEVNULL))
+            clients.callback(client.kill)
             pids = wait_for(lambda user=user: user in (x := senders()) and x, 60, "no stream")
             client.send_signal(signal.SIGSTOP)
         watcher = consumers.Consumers(place)

@@ -192,8 +192,17 @@ class DatabaseHandlers(LeaderHandlers):
             url = self._opened(given)
             return url is not None and not await self._is_url_of(stored, params.database, url)
         entry = await stored.records.read(PROGRAMS + params.program)
-        own = DECODERS[PROGRAMS].decode(entry.value).task.secrets if entry else ()
-        return any(each.rpartition("/")[2] == params.secret for each in own)
+        if entry is None:
+            return False
+        program = DECODERS[PROGRAMS].decode(entry.value)
+        for path in (x for x in program.task.secrets if x.rpartition("/")[2] == params.secret):
+            # A program that comes from a backup has the URL, although it was never given here.
+            key = secret_key(params.program, path, program.secrets_id)
+            own = await stored.records.read(key)
+            url = self._opened(own) if own else None
+            if url is None or not await self._is_url_of(stored, params.database, url):
+                return True
+        return False
 
     async def _holders(self, stored: StoredDatabase, database: str) -> list[tuple[str, str]]:
         holders = []

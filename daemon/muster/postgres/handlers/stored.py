@@ -44,6 +44,8 @@ PATRONI_CONFIG: Final = {
     # A synchronous standby has each confirmed commit, however many unconfirmed bytes it lacks.
     "maximum_lag_on_failover": 2**50,
     "check_timeline": True,  # the key `sync` names hosts, which may return with an old directory
+    # Patroni would drop the slot of a subscriber that is disconnected, which then misses changes.
+    "ignore_slots": [{"type": "logical"}],
     "postgresql": {
         "use_pg_rewind": True,
         "remove_data_directory_on_rewind_failure": True,

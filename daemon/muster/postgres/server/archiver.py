@@ -38,6 +38,9 @@ TICK_S: Final = 3.0
 DELAY_MAX_S: Final = 120.0
 """A segment that has waited so long is late."""
 
+CHECKPOINT_TIMEOUT_S: Final = 600.0
+"""No check runs meanwhile. After this time, the backup has failed, and the status says so."""
+
 VARIABLES_FILE: Final = "pgbackrest.env"
 FAILURE_FILE: Final = "archive-failed"
 PRESENCE_FILE: Final = "archiver"
@@ -250,6 +253,9 @@ class Archiver:
     def _begin_backup(self, job: _Job, tool: PgBackRest, kind: str) -> None:
         if self._place.has_tablespaces():
             raise LocalError(TABLESPACES)
+        # Until its first checkpoint, pgBackRest finds a new primary on the former timeline.
+        session = patient_session(self._place)
+        run_tool(*PSQL, text="CHECKPOINT", timeout_s=CHECKPOINT_TIMEOUT_S, variables=session)
         archive = job.state.archive
         sizes = msgspec.json.decode(run_tool(*PSQL, text=SIZES, variables=SESSION))
         own = job.state.coverage
@@ -271,7 +277,7 @@ class Archiver:
         output = tempfile.TemporaryFile(dir=self._place.runtime)  # noqa: SIM115 (`_finish_backup`)
         process = subprocess.Popen(  # noqa: S603 (fixed words)
             ["nice", "pgbackrest", "backup", *options],  # noqa: S607 (the worker sets PATH)
-            env=os.environ | tool.variables | patient_session(self._place) | {"TZ": "UTC"},
+            env=os.environ | tool.variables | session | {"TZ": "UTC"},
             stdout=output,
             stderr=output,
         )

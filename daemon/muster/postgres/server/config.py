@@ -97,9 +97,12 @@ def _config(place: Place, host: str, secrets: ServerSecretsResult) -> dict[str, 
     }
 
 
-def hba_text(hosts: Iterable[str], networks: Iterable[str], gate: str = "") -> str:
+def hba_text(
+    hosts: Iterable[str], networks: Iterable[str], gate: str, rejected: Iterable[str]
+) -> str:
     """The superuser and replication are only for the cluster's hosts. `gate`: its address. Its
-    clients have come through a tunnel, so they need no TLS of their own."""
+    clients have come through a tunnel, so they need no TLS of their own. `rejected`: users."""
+    escaped = sorted(user.replace('"', '""') for user in rejected)
     source = gate and ipaddress.ip_network(gate)
     of_gate = (
         f"host all,replication postgres,replicator {source} reject",
@@ -108,6 +111,7 @@ def hba_text(hosts: Iterable[str], networks: Iterable[str], gate: str = "") -> s
     members = ["samehost", *sorted(str(ipaddress.ip_network(host)) for host in hosts)]
     lines = [
         "local all,replication all trust",  # only this user can reach the socket
+        *(f'host all,replication "{user}" all reject' for user in escaped),
         *(of_gate if gate else ()),
         *(f"hostssl all,replication all {each} scram-sha-256" for each in members),
         "host all postgres,replicator all reject",

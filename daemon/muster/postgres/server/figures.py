@@ -65,7 +65,7 @@ class Figures:
         client = Client(timeout_s=REQUEST_TIMEOUT_S)
         failures = 0
         while True:
-            time.sleep(POLL_INTERVAL_S)
+            time.sleep(POLL_INTERVAL_S)  # a poll of this server's role
             try:
                 if figures := self.due(time.monotonic()):
                     client.call("patroni.figures", name=self._place.name, figures=figures)

@@ -12,8 +12,11 @@ from collections.abc import Mapping
 from typing import Final
 
 from muster.postgres import haproxy
+from muster.postgres.server import pooled_sessions
 from muster.postgres.server.patroni import has_files_of_primary
 from muster.postgres.server.place import Place, log, try_lock
+from muster_protocol.errors import LocalError
+from muster_protocol.programs.postgres.proxies import GRACE_S
 
 POLL_INTERVAL_S: Final = 0.1
 """A restart as a standby takes longer than this."""
@@ -78,8 +81,17 @@ class Gate:
                 log(f"the gate has ended with {process.returncode}, and starts again")
                 return False
             time.sleep(POLL_INTERVAL_S)  # files and locks have no watch
+        threading.Thread(target=self._end_pooled_sessions, daemon=True).start()
         haproxy.stop(process)
         return True
+
+    def _end_pooled_sessions(self) -> None:
+        """The gate does not wait for this, because the server may hang."""
+        try:
+            if self.source and has_files_of_primary(self._place):
+                pooled_sessions.end_when_idle(self.source, GRACE_S)
+        except (LocalError, OSError) as error:
+            log(f"the sessions of pools end only with the gate: {error}")
 
     def _may_admit(self, config: str) -> bool:
         if not (config and config == self._config and self.is_primary) or self._is_withdrawn:

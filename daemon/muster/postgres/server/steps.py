@@ -12,6 +12,7 @@ from muster.postgres.server import config, copies, repairs, stamps
 from muster.postgres.server.adapter import Adapter
 from muster.postgres.server.archiver import Archiver
 from muster.postgres.server.checks import Checks
+from muster.postgres.server.consumers import Consumers
 from muster.postgres.server.gate import Gate
 from muster.postgres.server.keys import REQUEST_TIMEOUT_S, Keys, listing_of
 from muster.postgres.server.observer import Observer, report_at_rest, report_of
@@ -44,6 +45,7 @@ class Steps:
         self._patroni = patroni
         self._gate = gate
         self._post = post
+        self.consumers = Consumers(place)
         self.archiver = Archiver(place)
         self._archiver_for: tuple[Archive | None, str] = None, ""
         """The options and the generation."""
@@ -124,6 +126,7 @@ class Steps:
         status = self._observer.status()
         listing = self._keys.listing
         report = report_of(status, listing, place)
+        self.consumers.observe(report, listing)
         is_primary = report.role == "primary"
         is_late = is_primary and self.archiver.is_late()
         report = replace(report, is_archive_late=is_late, archive=self.archiver.report)

@@ -19,7 +19,6 @@ from typing import Final
 from muster.base.atomic_files import replacing, sync_directory
 from muster.base.lease_timer import LeaseTimer
 from muster.postgres.server import config
-from muster.postgres.server.consumers import Consumers
 from muster.postgres.server.figures import Figures
 from muster.postgres.server.gate import Gate
 from muster.postgres.server.host_check import why_not_directory
@@ -76,14 +75,16 @@ class Supervisor:
         _in_thread(self._gate.run)
         _in_thread(self._steps.archiver.run)
         _in_thread(Figures(self._place, lambda: self._steps.archiver.report).run)
-        _in_thread(Consumers(self._place).run)
+        _in_thread(self._steps.consumers.run)
         _in_thread(Scratch(self._place).keep_clean)
         networks = frozenset(self._place.settings.allow)
         news = config.AddressNews()
         written = None
         while not self._is_asked_to_stop:
             networks = networks.union(config.container_networks())
-            if written != (clients := (self._steps.addresses, networks, self._gate.source)):
+            rejected = self._steps.consumers.rejected
+            clients = self._steps.addresses, networks, self._gate.source, rejected
+            if written != clients:
                 with replacing(self._place.runtime / config.HBA_FILE, sync=False) as file:
                     file.write(config.hba_text(*clients).encode())
                 signal_postmaster(self._place, signal.SIGHUP)

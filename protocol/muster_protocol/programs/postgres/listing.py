@@ -49,6 +49,13 @@ class Listing(msgspec.Struct, frozen=True):
         """Patroni also takes words for a Boolean."""
         return str(self.content(CONFIG_KEY).get(setting)).lower() in ("true", "on", "yes", "1")
 
+    @property
+    def requires_standby(self) -> bool:
+        """Whether commits have to wait while no standby streams."""
+        is_quorum = str(self.content(CONFIG_KEY).get("synchronous_mode")).lower() == "quorum"
+        is_synchronous = is_quorum or self.is_on("synchronous_mode")
+        return is_synchronous and self.is_on("synchronous_mode_strict")
+
     def of_postgresql(self, setting: str, default: object = None) -> Any:
         """A setting in the section `postgresql`."""
         return (self.content(CONFIG_KEY).get("postgresql") or {}).get(setting, default)

@@ -210,3 +210,21 @@ def test_a_new_tablespace_is_a_problem_before_the_next_backup(place, monkeypatch
     archiver._tick(archiver._job)
     found = archiver.report.spans, archiver.report.backup_error
     assert found == (((), TABLESPACES) if has_tablespace else (spans, ""))
+
+
+def test_a_new_primary_finishes_a_checkpoint_before_its_base_backup(place, monkeypatch):
+    """Otherwise, pgBackRest fails, and the next attempt comes ten minutes later."""
+    checkpoint = place.runtime / "checkpoint"
+    programs = {
+        "psql": f"grep -q CHECKPOINT && touch {checkpoint}; echo {{}}",
+        "pgbackrest": f"test -e {checkpoint}",
+    }
+    for name, code in programs.items():
+        (place.runtime / name).write_text(f"#!/bin/sh\n{code}\n")
+        (place.runtime / name).chmod(0o700)
+    monkeypatch.setenv("PATH", f"{place.runtime}:{os.defpath}")
+    archiver = Archiver(place)
+    archiver.configure(ARCHIVE, REPOSITORY, "f" * 32)
+    archiver._begin_backup(archiver._job, archiver._job.tool, "diff")
+    with archiver._backup.output:
+        assert archiver._backup.process.wait() == 0

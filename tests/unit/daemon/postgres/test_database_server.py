@@ -14,6 +14,7 @@ import pytest
 from muster.client.errors import Conflict
 from muster.postgres.server import stamps
 from muster.postgres.server.adapter import Adapter
+from muster.postgres.server.consumers import Consumers
 from muster.postgres.server.copies import enter_generation
 from muster.postgres.server.host_check import why_not_directory
 from muster.postgres.server.keys import STEP_MAX_S, Keys, Lifetimes, Unmet
@@ -21,7 +22,8 @@ from muster.postgres.server.place import Place
 from muster_protocol.control.postgres import PatroniKeysResult, PatroniValue
 from muster_protocol.errors import LocalError, Refused
 from muster_protocol.programs.postgres.declaration import MARKER
-from muster_protocol.programs.postgres.generations import Database
+from muster_protocol.programs.postgres.generations import Database, Report
+from muster_protocol.programs.postgres.listing import CONFIG_KEY, Listing
 
 
 @pytest.mark.parametrize("seed", range(5))
@@ -220,3 +222,22 @@ def test_a_stamp_that_misses_the_store_leaves_the_data_ahead(place: Place) -> No
     with pytest.raises(Refused):
         stamps.advance(place, keys)
     assert (stamps.on_disk(place), store.keys_of("n1").listing.stamp("n1")) == (2, 1)
+
+
+@pytest.mark.parametrize(
+    ("change", "rejected"),
+    [
+        ({}, {"shop"}),
+        ({"synchronous_mode": "quorum"}, {"shop"}),
+        ({"synchronous_mode": False}, set()),
+        ({"synchronous_mode_strict": False}, set()),
+    ],
+)
+def test_the_user_of_a_subscriber_is_rejected_only_while_commits_need_a_standby(change, rejected):
+    """Both standbys are lost, and the operator lets the primary go on alone."""
+    strict = {"synchronous_mode": True, "synchronous_mode_strict": True}
+    consumers = Consumers(SimpleNamespace())
+    report = Report(role="primary", confirmed_by="shop")
+    for settings in (strict, strict | change):
+        consumers.observe(report, Listing({CONFIG_KEY: json.dumps(settings)}))
+    assert consumers.rejected == rejected

@@ -348,6 +348,16 @@ async def test_exec_chooses_the_primary(site: Site) -> None:
         assert names[primary_first(overview, names, overview.instances)[0].slot] == host
 
 
+async def test_a_program_from_a_backup_gets_its_own_database_again(site: Site) -> None:
+    """`muster restore --only` brings back its URL, but not the record that it was given."""
+    await site.ask("postgres.give", program="before", database="shop", secret="url")
+    await site.put("before", WEB)
+    await site.put("web", WEB, secrets={"url": (await site.secrets("before"))["url"]})
+    await site.ask("postgres.give", program="web", database="shop", secret="url", dry_run=True)
+    with pytest.raises(Refused, match="has another database"):
+        await site.ask("postgres.give", program="web", database="blog", secret="url", dry_run=True)
+
+
 async def test_a_program_keeps_the_database_that_it_has(site: Site) -> None:
     async def give(database: str, secret: str = "url", *, dry_run: bool = True) -> None:
         fields = {"database": database, "secret": secret, "dry_run": dry_run}

@@ -108,6 +108,7 @@ def test_the_command_returns_once_all_programs_run_with_the_new_password(site):
     assert outcome(site, old) == CHANGED
 
 
+@pytest.mark.slow
 def test_one_request_changes_a_password_but_only_once_a_standby_can_have_it(site):
     old = url_of(site)
     site.has_standby = False
@@ -138,6 +139,7 @@ def test_a_program_that_fails_after_its_restart_is_only_a_warning(site):
     assert "exit code 1" in site.add(CHANGE).stderr
 
 
+@pytest.mark.slow
 def test_no_password_is_revoked_while_a_paused_rollout_keeps_instances_from_restarting(site):
     for command in ("serve", "3"), ("exit", "1", "1"):
         site.put("web", release(*command, replicas=3, on_failure="pause"))
@@ -152,6 +154,7 @@ def test_no_password_is_revoked_while_a_paused_rollout_keeps_instances_from_rest
     assert [site.admits(each[URL]) for each in site.running("web")] == [True] * 3
 
 
+@pytest.mark.slow
 def test_the_command_names_the_instances_that_a_failed_restart_leaves_behind(site):
     site.put("web", release("serve", "3", replicas=3, on_failure="pause"))
     site.run(30.0)
@@ -167,6 +170,7 @@ def test_the_command_names_the_instances_that_a_failed_restart_leaves_behind(sit
     assert "cannot connect until you deploy web again" in site.add(CHANGE).stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("command", "code"), [(("serve", "4"), 0), (("exit", "1", "9"), 8)])
 def test_a_change_waits_for_the_verdict_of_a_trial_that_may_pause(site, command, code):
     site.put("web", release("serve", "3", replicas=3, on_failure="pause"))
@@ -192,6 +196,7 @@ def test_the_command_sets_the_password_for_servers_of_0_6(monkeypatch, version):
     assert site.admits(url_of(site))
 
 
+@pytest.mark.slow
 def test_an_upgrade_spreads_no_password_that_an_interrupted_command_has_only_stored(monkeypatch):
     site = shop(monkeypatch, is_old=True)
     site.daemon.node.cluster_version = lambda: 7
@@ -204,6 +209,7 @@ def test_an_upgrade_spreads_no_password_that_an_interrupted_command_has_only_sto
     assert all(site.admits(url_of(site, name)) for name in ("web", "mailer"))
 
 
+@pytest.mark.slow
 def test_nothing_new_is_stored_before_the_cluster_has_the_version(site):
     site.daemon.node.cluster_version = lambda: 7
     site.is_old = True
@@ -217,6 +223,7 @@ def test_nothing_new_is_stored_before_the_cluster_has_the_version(site):
     assert site.admits(url_of(site))
 
 
+@pytest.mark.slow
 def test_a_rollback_restarts_the_good_instances_that_have_the_revoked_password(site):
     options = {"replicas": 3, "on_failure": "rollback"}
     site.put("web", release("serve", "3", **options))
@@ -229,6 +236,7 @@ def test_a_rollback_restarts_the_good_instances_that_have_the_revoked_password(s
     assert [site.admits(each[URL]) for each in site.running("web")] == [True] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "database"), [("db", "blog"), ("db17", "shop")])
 def test_a_version_keeps_its_database_after_the_program_has_got_another(site, name, database):
     site.create("db17", port=5442, patroni_port=8018)
@@ -244,6 +252,7 @@ def test_a_version_keeps_its_database_after_the_program_has_got_another(site, na
     assert replace(parse_url(url_of(site)), password=first.password) == first
 
 
+@pytest.mark.slow
 def test_a_job_and_a_stopped_program_get_the_password_without_a_start(site):
     site.ask("programs.stop", name="mailer")
     site.put("web", Program(task=Task(command=("exit", "0", "1"), once=True)))
@@ -254,6 +263,7 @@ def test_a_job_and_a_stopped_program_get_the_password_without_a_start(site):
     assert all(site.admits(site.hosts.secrets(name)[URL]) for name in ("web", "mailer"))
 
 
+@pytest.mark.slow
 def test_only_the_members_that_have_the_url_restart(site):
     members = tuple(Task(name=name, command=("serve",)) for name in ("app", "cache", "jobs"))
     site.put("web", Program(task=Task(members=members)), kept_secrets=(f"app/{URL}", f"jobs/{URL}"))
@@ -264,6 +274,7 @@ def test_only_the_members_that_have_the_url_restart(site):
     assert [site.admits(each) for each in site.hosts.secrets("web").values()] == [True, True]
 
 
+@pytest.mark.slow
 def test_a_stolen_url_does_not_bring_the_next_password(site):
     old = url_of(site)
     site.add("db blog --for blog")
@@ -274,12 +285,14 @@ def test_a_stolen_url_does_not_bring_the_next_password(site):
         assert site.hosts.secrets(name)[secret] == old
 
 
+@pytest.mark.slow
 def test_a_password_that_the_operator_has_chosen_stays(site):
     own = replace(parse_url(url_of(site)), password="correct_horse").text().encode()
     site.put("web", release(), secrets={URL: own})
     assert site.hosts.secrets("web")[URL] == own
 
 
+@pytest.mark.slow
 def test_the_url_of_a_removed_database_does_not_pass_to_its_successor(site):
     old = url_of(site)
     site.ask("programs.remove", name="db")
@@ -290,6 +303,7 @@ def test_the_url_of_a_removed_database_does_not_pass_to_its_successor(site):
     assert site.hosts.secrets("web")[URL] == old
 
 
+@pytest.mark.slow
 def test_a_restored_database_gets_the_present_passwords(site):
     backup = dict(site.roles)
     site.add(CHANGE)
@@ -302,6 +316,7 @@ def test_a_restored_database_gets_the_present_passwords(site):
     assert site.admits(url_of(site))
 
 
+@pytest.mark.slow
 def test_a_url_gains_a_host_once_its_server_runs_and_loses_one_without_a_restart(site):
     """The host `new` has no worker."""
     site.daemon.idle["new"] = {}
@@ -319,6 +334,7 @@ def test_a_url_gains_a_host_once_its_server_runs_and_loses_one_without_a_restart
     assert url_of(site) == first
 
 
+@pytest.mark.slow
 def test_a_leader_that_lacks_a_member_keeps_its_address(site):
     first = url_of(site)
     members = site.daemon.members()
@@ -339,6 +355,7 @@ def test_the_former_address_of_a_reinstalled_host_restarts_nothing(site, state):
     assert url_of(site) == first
 
 
+@pytest.mark.slow
 def test_a_url_keeps_its_form_until_add_is_repeated(site):
     first = url_of(site)
     site.create("db", address="192.0.2.90/24")

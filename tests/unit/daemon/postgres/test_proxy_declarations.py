@@ -52,6 +52,7 @@ def url_of(site, name):
     return parse_url(secrets["database-url"])
 
 
+@pytest.mark.slow
 def test_a_url_changes_its_form_only_when_add_is_repeated(site):
     site.add("db shop --for early --for web --new-password")
     site.run(3.0)
@@ -65,6 +66,7 @@ def test_a_url_changes_its_form_only_when_add_is_repeated(site):
     assert (url_of(site, "early"), url_of(site, "web")) == (web, early)
 
 
+@pytest.mark.slow
 def test_a_url_follows_the_port_of_the_proxies_and_outlasts_them(site):
     site.put("db-proxy", proxy(7000))
     assert url_of(site, "web").servers == ("169.254.54.32:7000",)
@@ -74,6 +76,7 @@ def test_a_url_follows_the_port_of_the_proxies_and_outlasts_them(site):
     assert url_of(site, "web").servers == ("169.254.54.32:7000",)
 
 
+@pytest.mark.slow
 def test_proxies_that_a_program_uses_are_not_removed(site):
     with pytest.raises(Refused, match="web reaches its database through db-proxy"):
         site.ask("programs.remove", name="db-proxy")
@@ -82,6 +85,7 @@ def test_proxies_that_a_program_uses_are_not_removed(site):
     assert site.ask("postgres.list").databases[0].problems == {}
 
 
+@pytest.mark.slow
 def test_a_program_whose_proxies_are_gone_is_a_problem(site):
     for method in ("programs.stop", "programs.remove"):
         site.ask(method, name="db-proxy")
@@ -90,6 +94,7 @@ def test_a_program_whose_proxies_are_gone_is_a_problem(site):
     assert "has no proxies, so web cannot connect" in text
 
 
+@pytest.mark.slow
 def test_the_proxies_are_no_client_of_their_own(site):
     assert site.muster("postgres add db shop --for db-proxy").code == 2
     site.ask(
@@ -150,6 +155,7 @@ def test_the_authority_comes_without_its_key_and_only_with_the_password(site):
     assert authority_of(replace(url, password=PASSWORD), ["db"], read, KEYS) == b""
 
 
+@pytest.mark.slow
 def test_a_member_that_names_a_part_gets_the_url_alone(site):
     app = Container(image="app:1", secret_env={"PGPASSWORD": "database-password"})
     members = Task(name="app", container=app), replace(WEB.task, name="cache")
@@ -157,6 +163,7 @@ def test_a_member_that_names_a_part_gets_the_url_alone(site):
     assert site.program("web").task.secrets == ("app/database-url",)
 
 
+@pytest.mark.slow
 def test_an_entry_leaves_a_drained_host_after_all_other_programs(site, monkeypatch):
     def on_h2():
         node = next(x.id for x in site.daemon.members() if x.name == "h2")
@@ -175,6 +182,7 @@ def test_an_entry_leaves_a_drained_host_after_all_other_programs(site, monkeypat
     assert on_h2() == set()
 
 
+@pytest.mark.slow
 def test_a_program_runs_only_beside_an_entry_and_starts_after_it(site, monkeypatch):
     def why_not(host, check):
         is_bare = site.hosts.names[host.node] == "h2" and check.name == "db-proxy"

@@ -108,6 +108,7 @@ def test_a_damaged_pid_file_shows_no_ready_server(place: Place) -> None:
     assert not patroni.is_ready(place)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("postmaster")
 def test_a_postmaster_that_accepts_nobody_hangs(place: Place, monkeypatch) -> None:
     """The second check finds its backlog full."""
