@@ -335,7 +335,7 @@ def _begin_drain(
 ) -> _Drain | None:
     """One attempt to store a drain; None if the user declines. Programs may move during any wait,
     so it reads them anew, also after a question. `accepted`: the warnings that the user has had."""
-    from muster.scheduler.commands.drained_databases import committing_on
+    from muster.scheduler.commands.database_commits import committing_on
 
     has_asked = True
     while has_asked:
@@ -359,8 +359,8 @@ def _begin_drain(
 
 
 def _drain(args: argparse.Namespace, context: Context) -> int:
+    from muster.scheduler.commands.database_commits import until_committing
     from muster.scheduler.commands.drained_blobs import until_blobs_copied
-    from muster.scheduler.commands.drained_databases import until_committing
     from muster.scheduler.commands.waiting import until_accepted
 
     context.require("hosts.drain")

@@ -72,10 +72,12 @@ def _begin(
     context: Context, method: Literal["programs.start", "programs.restart"], names: list[str]
 ) -> int:
     """Start programs, and wait for each as `muster run` does. Returns the exit code."""
+    from muster.scheduler.commands.database_commits import is_committing, until_restarted
     from muster.scheduler.commands.job_streams import refuse_input
     from muster.scheduler.commands.run import await_start
     from muster.scheduler.commands.waiting import ask_hosts, call_with_retry, for_each
     from muster_protocol.programs.images import is_pinned
+    from muster_protocol.programs.postgres.declaration import is_database
 
     refuse_input(context)
 
@@ -88,8 +90,9 @@ def _begin(
             context.show(programs.start(name), render.done)
             return Exit.OK
         rows = programs.list(name).programs
-        done = programs.restart(name) if method == "programs.restart" else programs.start(name)
         program = rows[0].program if rows else None
+        had_commits = is_database(program) and is_committing(context, name, is_stored=False)
+        done = programs.restart(name) if method == "programs.restart" else programs.start(name)
         if program is not None and not program.has_schedule:
             is_running = any(instance.node for instance in rows[0].copies)
             if program.task.once and is_running and method == "programs.start":
@@ -101,7 +104,10 @@ def _begin(
                 # An image that was pulled by hand has made a new declaration.
                 rows = call_with_retry(context, context.client.programs.list, name).programs
                 number = rows[0].rollout.number if rows and rows[0].rollout else number
-            return await_start(context, name, program.task, number=number)
+            code = await_start(context, name, program.task, number=number)
+            if had_commits:
+                until_restarted(context, name)
+            return code
         ask_hosts(context, name)
         context.show(done, render.done)
         return Exit.OK

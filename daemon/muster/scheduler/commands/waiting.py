@@ -453,17 +453,24 @@ def until_empty(context: Context, host: str) -> None:
         return "busy" if is_job else "quiet"
 
     result, is_empty = until(context, classify, host=host)
-    if is_empty:
-        return
-    left = left_in(result)
+    if not is_empty:
+        raise _not_empty(host, result, left_in(result))
+
+
+def _not_empty(
+    host: str, result: ProgramsResult, left: Sequence[tuple[ProgramRow, InstanceRow]]
+) -> NotDone:
+    """The error for the instances that are `left` on this host."""
+    if any(each.name == host and not each.is_drained for each in result.hosts):
+        return NotDone(f"{host} is no longer drained, and keeps its programs", "muster events")
     is_hopeless = any(_cannot_leave(*each) for each in left)
     if not is_hopeless and (error := stalled(activities(left))):
-        raise error
+        return error
     lines = [
         f"{row.name} stays on {host}: {instance.note or instance.state}" for row, instance in left
     ]
     hint = f"{host} stays drained, and is emptied as soon as possible; or: muster stop NAME"
-    raise NotDone("\n".join(lines), hint)
+    return NotDone("\n".join(lines), hint)
 
 
 def _cannot_leave(row: ProgramRow, instance: InstanceRow) -> bool:

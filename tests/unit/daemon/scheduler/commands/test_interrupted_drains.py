@@ -11,7 +11,7 @@ from muster_protocol.control.programs import DrainRow
 from muster_protocol.control.visibility import visible
 from muster_protocol.programs.postgres.declaration import Settings, declarations
 from muster_protocol.programs.postgres.generations import DATABASES, Database, Report
-from muster_protocol.programs.records import DRAINS, UNDONE_DRAINS, record_bytes
+from muster_protocol.programs.records import DRAINS, UNDONE_DRAINS, Program, Task, record_bytes
 from muster_protocol.scheduler.drains import COMMITS_TIMEOUT_S, UNDONE_SHOWN_S
 from muster_protocol.store.commands import Put, Transaction
 from testkit.interruptions import Operator, killed_at_each_step
@@ -77,6 +77,7 @@ def expected(fate):
     return (False, True, [UNDONE]) if FATES[fate] else (True, False, [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fate", FATES)
 def test_a_drain_has_the_same_outcome_wherever_the_command_is_killed(monkeypatch, fate):
     stored = 0
@@ -92,6 +93,7 @@ def test_a_drain_has_the_same_outcome_wherever_the_command_is_killed(monkeypatch
     assert stored >= 8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fate", FATES)
 def test_a_drain_has_the_same_outcome_whenever_the_leader_dies(monkeypatch, fate):
     for step in range(8, 24, 2):
@@ -128,6 +130,7 @@ def test_the_last_report_of_a_dead_primary_confirms_no_drain(monkeypatch):
     assert (outcome.code, "db cannot commit without h2" in outcome.stderr) == (1, True)
 
 
+@pytest.mark.slow
 def test_a_repeated_drain_keeps_its_check_and_no_vote_drops_it(monkeypatch):
     site = Site(monkeypatch, "hangs")
     site.operator.client.programs.drain("h0")
@@ -147,6 +150,7 @@ def test_a_stopped_database_undoes_no_drain(monkeypatch):
     assert site.outcome() == (True, False, [])
 
 
+@pytest.mark.slow
 def test_a_leader_whose_clock_was_ahead_does_not_put_off_the_deadline(monkeypatch):
     site = Site(monkeypatch, "hangs")
     site.cluster.clocks_jump = True
@@ -181,3 +185,21 @@ def test_an_earlier_cluster_stores_no_check_and_the_command_undoes_the_drain(mon
     assert site.outcome() == (False, True, [])
     assert "undrain" in site.daemon.audited
     assert site.undoings() == 0
+
+
+def test_a_drain_that_somebody_has_ended_is_not_said_to_go_on(monkeypatch):
+    """Another operator undrains the host before its program has left."""
+    daemon = ProgramsDaemon()
+    operator = Operator(daemon, monkeypatch)
+    operator.ask("programs.put", name="web", program=Program(task=Task(command=("x",))))
+    daemon.run(5.0)
+    (allocation,) = daemon.cluster.stored().allocations.values()
+    host = daemon.cluster.names[allocation.record.node]
+
+    def undrain(_step):
+        if daemon.cluster.stored().drains:
+            operator.ask("hosts.undrain", node=host)
+
+    outcome = operator.muster("drain", host, at_step=undrain)
+    assert (outcome.code, f"{host} is no longer drained" in outcome.stderr) == (1, True)
+    assert "stays drained" not in outcome.stderr

@@ -1,6 +1,6 @@
-"""A step of `muster drain`: waits until the databases commit without the drained host.
+"""The last step of `muster drain` and `muster restart`: wait until the databases commit again.
 
-The leader confirms or undoes the drain (`scheduler.drains`). In a cluster that lacks
+The leader confirms or undoes a drain (`scheduler.drains`). In a cluster that lacks
 `features.CHECKED_DRAINS`, the command applies the same rule in its place.
 """
 
@@ -22,6 +22,21 @@ def committing_on(context: Context, host: str, listed: ProgramsResult) -> list[s
     if not any(is_database(row.program) for row in listed.programs):
         return []
     return [name for name, x in _databases(context).items() if x.is_writable and host in x.hosts]
+
+
+def is_committing(context: Context, name: str, *, is_stored: bool) -> bool:
+    """`is_stored`: as in `waiting.call_with_retry`."""
+    listed = waiting.call_with_retry(context, lambda _: _databases(context), is_stored=is_stored)
+    return name in listed and listed[name].is_writable
+
+
+def until_restarted(context: Context, name: str) -> None:
+    """A server counts as up before Patroni has chosen the synchronous standby. Errors: NotDone."""
+    deadline = waiting.now() + COMMITS_TIMEOUT_S
+    while not is_committing(context, name, is_stored=True):
+        if waiting.now() > deadline:
+            raise waiting.NotDone(f"{name} accepts no commits", f"muster postgres status {name}")
+        waiting.sleep(None)
 
 
 def until_committing(context: Context, host: str, names: list[str], *, is_checked: bool) -> None:
