@@ -130,6 +130,12 @@ def check_logins(sites):
         own = sites.request("shop.test", path="/user", Authorization=credentials)
         assert own["user"] == credentials
         assert sites.request("shop.test", path="/user")["user"] == ""
+    for message, is_last in (("TlRMTVNTUAABAAAA", False), ("TlRMTVNTUAADAAAA", True)):
+        with contextlib.closing(http.client.HTTPConnection("shop.test")) as connection:
+            connection.sock = sites.connect("shop.test")
+            connection.request("POST", "/denied", headers={"Authorization": f"NTLM {message}"})
+            response = connection.getresponse()
+            assert (response.status, b"NTLM does not work" in response.read()) == (401, is_last)
 
 
 def check_early_response(sites):

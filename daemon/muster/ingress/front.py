@@ -106,7 +106,7 @@ class Front(Controller):
             entries["thumbprint"] = self._published.thumbprint
         if self._instance.is_stopping:
             entries["drains"] = "yes"
-        if self._instance.is_stopping or self._instance.is_handing_over:
+        if self._instance.is_handing_over:
             entries["closes"] = "yes"
         return entries
 

@@ -19,6 +19,10 @@ HAProxy takes Caddy for a single client. So a read with such credentials counts 
 request, to keep the connection usable. The backend would get the rest as a complete upload. So such
 a connection closes after a streamed body, unless Go holds the response back until its end.
 
+**A front that drains** closes connections after their next response, but not those of HTTP/2. Their
+GOAWAY would precede the response, which httpx takes for a failure. With several DNS records, it
+would return to this host, and fail each request of the drain. Caddy sends a GOAWAY as it stops.
+
 **Allowed networks** are matched against the decoded path in lower case. Backends differ in what
 else they normalize, such as `//`, `/../`, backslashes and `;parameters`. So an ambiguous path has
 to satisfy each list that it could concern. Backends get the path unchanged.
@@ -114,6 +118,7 @@ LOGGED_PROGRAM: Final = """
 CHALLENGE_PATH: Final = "/.well-known/acme-challenge/"
 FIND: Final = f"map_beg({MAP_FILE})"
 PLAIN: Final = "content-type text/plain string"
+NO_NTLM: Final = r"NTLM does not work through a route: use Kerberos, or reach the site by a port.\n"
 REFUSAL: Final = r'content-type text/plain lf-string "Not allowed from %[var(txn.client)]\n"'
 
 CONFIG: Final = """\
@@ -169,7 +174,9 @@ frontend traffic from common
     http-request wait-for-body time 5m if {{ req.hdr_val(content-length) 1:{body_bytes} }}
     acl is_streamed req.hdr_val(content-length) gt {body_bytes}
     acl is_streamed req.hdr(transfer-encoding) -m found
-    http-request set-var(txn.streams) bool(1) if is_streamed {{ req.hdr({protocol}) -m beg HTTP/1 }}
+    http-request set-var(txn.http1) bool(1) if {{ req.hdr({protocol}) -m beg HTTP/1 }}
+    acl is_http1 var(txn.http1) -m found
+    http-request set-var(txn.streams) bool(1) if is_http1 is_streamed
     http-request del-header {protocol}
     http-request set-var(txn.bank) str(bank),{find}
     http-request set-var(txn.host) req.fhdr(host),field(1,:),rtrim(.),lower
@@ -190,6 +197,8 @@ frontend traffic from common
     acl is_rooted url -m beg /
     acl has_odd path_reg '[^A-Za-z0-9_/.-]|/[/.]|\\.(/|$)'
     acl has_rare req.hdr_names -i -m reg '_|(real|client|ing).ip|original|rewrite|(^|,)forwarded'
+    # The last message of NTLM is valid only on the connection that has had the first one.
+    http-request set-var(txn.ntlm) bool(1) if {{ req.fhdr(authorization) -m sub ' TlRMTVNTUAAD' }}
 {shortcut}
 {challenge}
     http-request return status 404 {plain} "There is no such site.\\n" unless is_routed
@@ -202,13 +211,17 @@ frontend traffic from common
     http-response track-sc1 \
         date(0,ms),sub(txn.began),map_int({times_file},{slowest}),concat(:,txn.slot) table {times}
     http-response track-sc2 str(4xx),concat(:,txn.slot) table {times} if {{ status 400:499 }}
+    acl ends_ntlm var(txn.ntlm) -m found
+    http-response return status 401 {plain} "{no_ntlm}" if ends_ntlm {{ status 401 }}
     # Caddy would guess a missing type, and could turn an uploaded text into HTML.
     acl has_type res.hdr(content-type) -m found
     acl is_empty res.hdr_val(content-length) eq 0
     acl is_empty status 101 204 304
     http-response set-header content-type %[str()] if !has_type !is_empty
     acl closes var(txn.bank),concat(closes),{find} -m found
+    acl drains var(txn.bank),concat(drains),{find} -m found
     http-after-response set-header {close} 1 if closes !{{ status 101 }}
+    http-after-response set-header {close} 1 if is_http1 drains !{{ status 101 }}
     acl logs_in req.fhdr(authorization) -i -m beg ntlm nego kerberos
     acl is_held res.hdr_val(content-length) le {held_bytes}
     acl streams var(txn.streams) -m found
@@ -392,6 +405,7 @@ def configuration(
         connect_s=CONNECT_TIMEOUT_S,
         retries=math.ceil(wait_s),
         plain=PLAIN,
+        no_ntlm=NO_NTLM,
     )
     share = connections // 3
     slots = (SLOT.format(slot=slot, share=share, closed=closed_port) for slot in range(SLOTS))

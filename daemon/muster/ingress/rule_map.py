@@ -13,6 +13,7 @@
     name:NAME/           Caddy may get a certificate for it
     thumbprint           that of the issuer's ACME account
     trusts, drains       exist if there are trusted proxies, and while a front stops
+    closes               exists while a front hands its floating address over
 
 BITS is the beginning of an address in hexadecimal, behind the number of digits in its family.
 

@@ -39,4 +39,6 @@ def explained(state: str, status: int) -> str:
         return OVERLOAD
     if (state, status) == ("PR", 502):  # the third attempt of a read
         return REASONS["SH"]
+    if (state, status) == ("SD", 0):  # HAProxy 2.6 passes such a response on without reading it
+        return "status unknown: the backend has closed during the upload, perhaps after a 4xx"
     return REASONS.get(state, "HAProxy has ended the request")

@@ -50,7 +50,7 @@ class Request(msgspec.Struct, frozen=True, gc=False):
     method: str
     path: str
     status: int
-    """0 if the connection ended without a response."""
+    """0 if there was no response, or if HAProxy has not read that to a broken upload."""
     size_bytes: int
     """Of the response, with its headers."""
     duration_s: float

@@ -6,6 +6,7 @@ requests after SIGTERM. `/drop` closes the connection without a response, and `/
 `/headers` answers with as many headers, and as many bytes of them, as the ingress promises to pass.
 `/status/500/…` answers with that status, `/slow` after 0.3 s, and `/hang` not at all.
 `/user` answers with the last credentials that its connection has had, as with NTLM.
+A POST to `/denied` gets a 401 before its body is read.
 A PUT gets the beginning of its response at once, and the size of its body at the end.
 """
 
@@ -65,6 +66,10 @@ class Handler(BaseHTTPRequestHandler):
             self.wfile.write(line)
 
     def do_POST(self):
+        if self.path.startswith("/denied"):
+            self.wfile.write(b"HTTP/1.1 401 Denied\r\nContent-Length: 0\r\n\r\n")
+            self.close_connection = True
+            return
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         with busy:
             with open(LEDGER, "a") as ledger:

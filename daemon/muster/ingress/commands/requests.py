@@ -58,7 +58,7 @@ def _arguments(parser: Parser) -> None:
         metavar="CODE,...",
         type=_statuses,
         action="extend",
-        help="only these, such as 404 or 5xx; 0 is a request without a response",
+        help="only these, such as 404 or 5xx; 0 is no response, or an unknown one",
     )
     parser.add_argument(
         "-f", "--follow", action="store_true", help="show new requests, until Ctrl-C"

@@ -226,6 +226,7 @@ def test_a_repeated_command_follows_the_conversion_of_a_killed_one(monkeypatch):
     assert site.declarations() == 2
 
 
+@pytest.mark.slow
 def test_a_conversion_works_after_one_that_was_undone(monkeypatch):
     site = Site(monkeypatch, issuer="crashes")
     assert site.operator.muster(*EVERYWHERE).code == 1
@@ -247,6 +248,7 @@ def test_the_leader_does_not_bring_back_what_a_user_ends_meanwhile(monkeypatch, 
     assert site.hosts.stored().conversion is None
 
 
+@pytest.mark.slow
 def test_a_program_that_waits_for_anything_else_is_undone_in_the_end(monkeypatch):
     site = Site(monkeypatch, address="pulls")
     begin(site, EVERYWHERE)
@@ -256,6 +258,7 @@ def test_a_program_that_waits_for_anything_else_is_undone_in_the_end(monkeypatch
     assert site.outcome() == running(SINGLE, "undone")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["", "refused", "crashes"])
 def test_in_an_earlier_cluster_the_command_converts_the_ingress(monkeypatch, fault):
     site = Site(monkeypatch, front=fault)

@@ -1,4 +1,5 @@
-"""A real HAProxy treats each request alike with and without the shortcut for ordinary ones."""
+"""A real HAProxy treats each request alike with and without the shortcut for ordinary ones, and
+closes the right connections of a front that leaves."""
 
 from __future__ import annotations
 
@@ -10,10 +11,13 @@ import socket
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
+from typing import cast
 
 import pytest
 
 from muster.ingress import haproxy_config as config
+from muster.ingress.front import Front
 from muster.ingress.rule_map import INITIAL_MAP, MAP_FILE, network_entries
 from muster_protocol.programs.routes import AllowList, Proxies
 
@@ -45,11 +49,11 @@ HEADERS = (
 
 
 @contextlib.contextmanager
-def haproxy(directory: Path) -> Iterator[int]:
-    """Yields the port for requests."""
+def haproxy(directory: Path, **more: str) -> Iterator[int]:
+    """Yields the port for requests. `more`: further entries of the map."""
     directory.mkdir()
     entries = {f"route:{key}": value for key, value in ROUTES.items()}
-    entries |= {"part:a/api/": "yes", "thumbprint": "t", **network_entries(LISTS, PROXIES)}
+    entries |= {"part:a/api/": "yes", "thumbprint": "t", **network_entries(LISTS, PROXIES), **more}
     lines = "".join(f"0{key} {value}\n" for key, value in entries.items())
     (directory / MAP_FILE).write_text(INITIAL_MAP + lines)
     (directory / config.TIMES_FILE).write_text(config.TIMES_MAP)
@@ -105,3 +109,39 @@ def test_the_shortcut_changes_no_result(tmp_path: Path, monkeypatch: pytest.Monk
                 assert found[1:] == reply(full, path, headers)[1:], (path, headers)
                 seen.add(found[:2])
     assert seen >= {(True, 200), *((False, each) for each in (200, 308, 400, 403, 404, 503))}
+
+
+@pytest.mark.parametrize(
+    ("is_stopping", "is_handing_over", "closed"),
+    [
+        (False, False, []),
+        (True, False, ["HTTP/1.1"]),
+        (False, True, ["HTTP/1.1", "HTTP/2.0"]),
+        (True, True, ["HTTP/1.1", "HTTP/2.0"]),
+    ],
+)
+def test_a_front_that_drains_keeps_http2_open_unless_its_address_moves(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    is_stopping: bool,
+    is_handing_over: bool,
+    closed: list[str],
+) -> None:
+    """httpx takes a GOAWAY before a response for a failure, and connects to the same host again."""
+    monkeypatch.setattr(config, "SLOTS", 2)
+    monkeypatch.setattr(config, "SLOT", ECHO.format(kind="reads") + ECHO.format(kind="writes"))
+    front = SimpleNamespace(
+        _instance=SimpleNamespace(is_stopping=is_stopping, is_handing_over=is_handing_over),
+        _published=SimpleNamespace(thumbprint=""),
+    )
+
+    def closes(port: int, protocol: str) -> bool:
+        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port)) as connection:
+            headers = {"Host": "a", "X-Forwarded-For": "10.0.0.1", config.PROTOCOL_HEADER: protocol}
+            connection.request("GET", "/", headers=headers)
+            response = connection.getresponse()
+            assert response.status == 200
+            return config.CLOSE_HEADER in response.headers
+
+    with haproxy(tmp_path / "front", **Front._entries_for(cast("Front", front), [])) as port:
+        assert [each for each in ("HTTP/1.1", "HTTP/2.0") if closes(port, each)] == closed
