@@ -15,6 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from muster.compose import values
+from muster.compose.build_lock import only_build
 from muster.compose.mounts import Paths
 from muster.compose.podman_cache import LastBuild, escapes_cache
 from muster.compose.short_names import searching_docker_hub
@@ -26,6 +27,10 @@ REMOTE_ADD: Final = re.compile(
     r"^\s*ADD\s(.*\\\s*\n)*.*(://|git@|\$)", re.MULTILINE | re.IGNORECASE
 )
 STEP: Final = re.compile(r"(\[\d+/\d+\] )?STEP ")
+STAGE: Final = re.compile(r"^\s*FROM\s.*\sAS\s+(\S+)", re.MULTILINE | re.IGNORECASE)
+
+ALL_STAGES: Final = "--skip-unused-stages=false"
+"""Podman 4.3 skips a stage that a FROM names only through an ARG, and then tries to pull it."""
 
 BASE: Final = "x-directory"
 """In a normalized `build`: the directory of its compose file."""
@@ -164,6 +169,11 @@ def run_build(build: Build, image: str, engine: Engine, show: Callable[[str], ob
     """
     if not (REMOTE.match(build.context) or os.path.isdir(build.context)):
         raise UsageError(f"cannot build {image}: there is no directory {build.context}")
+    with only_build(image, engine.environ, show):
+        return _build(build, image, engine, show)
+
+
+def _build(build: Build, image: str, engine: Engine, show: Callable[[str], object]) -> str:
     key = hashlib.sha256(os.fsencode(f"{image} {build.context}")).hexdigest()[:12]
     tag = f"localhost/muster-build:{re.sub(r'[^A-Za-z0-9]', '-', image)[:100]}-{key}"
 
@@ -238,8 +248,18 @@ def _run(
         for line in filter(None, map(str.rstrip, process.stdout)):
             show(line)
             lines.append(line)
+    if process.returncode and ALL_STAGES not in options and _lacks_stage(build, lines):
+        show(f"{image}: all its stages are built, because Podman has skipped one that it needs")
+        return _run(build, image, engine, [*options, ALL_STAGES], show)
     if process.returncode:
         raise LocalError(
             f"cannot build {image}, so nothing changed: {lines[-1].removeprefix('Error: ')}"
         )
     return lines
+
+
+def _lacks_stage(build: Build, lines: list[str]) -> bool:
+    """Whether Podman's last step was the FROM of one of the build's own stages."""
+    steps = [line.partition(": ")[2].split() for line in lines if STEP.match(line)]
+    stages = STAGE.findall(_dockerfile(build))
+    return bool(steps) and any(steps[-1][:2] == ["FROM", stage] for stage in stages)

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import os
+import queue
 import random
 import shutil
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
+from muster.compose.build_lock import only_build
 from muster.compose.builds import Build, run_build
 from muster.compose.podman_cache import escapes_cache
 from muster.scheduler.commands.images.engines import Engine
@@ -73,6 +76,25 @@ def test_podman_is_known_under_the_name_docker_too(tmp_path):
     assert "--no-cache" in (tmp_path / "builds").read_text().split()
 
 
+def test_a_build_waits_only_for_another_one_of_its_image(tmp_path):
+    engine = Engine("docker", fake_docker(tmp_path, b"") | {"HOME": str(tmp_path)})
+    build, lines = Build(str(tmp_path)), queue.Queue()
+    with ThreadPoolExecutor() as pool:
+        with only_build("web", engine.environ, print):
+            waiting = pool.submit(run_build, build, "web", engine, lines.put)
+            waiting.add_done_callback(lines.put)
+            assert lines.get() == "web: waiting for another command that builds it"
+            assert not (tmp_path / "builds").exists()
+            run_build(build, "worker", engine, print)
+        waiting.result()
+
+
+def test_a_user_without_a_writable_home_can_build(tmp_path):
+    engine = Engine("docker", fake_docker(tmp_path, b"") | {"HOME": "/dev/null"})
+    run_build(Build(str(tmp_path)), "web", engine, print)
+    assert (tmp_path / "builds").exists()
+
+
 class Podman:
     """The real one, with a store of its own."""
 
@@ -82,6 +104,7 @@ class Podman:
             f'[storage]\ndriver = "vfs"\ngraphroot = "{directory}/a"\nrunroot = "{directory}/b"'
         )
         own = {"CONTAINERS_STORAGE_CONF": str(settings), "BUILDAH_ISOLATION": "chroot"}
+        own["XDG_CACHE_HOME"] = str(directory)
         self.engine = Engine("podman", os.environ | own)
         self.context = directory / "context"
         self.context.mkdir()
@@ -135,3 +158,13 @@ def test_podman_gives_an_image_the_present_value_of_an_argument(tmp_path):
     for value in ("one", "two", "one"):
         image_id = podman.build("FROM localhost/box\nARG V\nENV R=$V", f"--build-arg=V={value}")
         assert f"R={value}" in podman.engine.run("inspect", "--format={{.Config.Env}}", image_id)
+
+
+@pytest.mark.integration
+@pytest.mark.root
+@pytest.mark.skipif(not shutil.which("podman"), reason="needs podman")
+def test_podman_builds_a_stage_that_an_argument_names(tmp_path):
+    podman = Podman(tmp_path)
+    stages = "".join(f"FROM localhost/box AS st-{x}\nRUN echo {x} >/app\n" for x in "ab")
+    image_id = podman.build(f"ARG V=b\n{stages}FROM st-$V\nENV A=1")
+    assert podman.app_of(image_id) == "b\n"
