@@ -121,6 +121,49 @@ def test_an_export_has_both_volumes_with_their_owners(judge):
         assert owner in line
 
 
+RESTRICTED = f"""\
+name: back
+x-service: &service {{image: {images.APPLICATION.name}, init: true, command: httpd -f -h /etc}}
+services:
+  db:
+    <<: *service
+    networks: [back]
+    secrets: [{{source: key, uid: "999", mode: 0400}}, {{source: key, target: open}}]
+    configs: [{{source: hook, target: /hook, gid: "1000", mode: 0550}}]
+  web:
+    <<: *service
+    networks: [back, front]
+    depends_on: {{db: {{condition: service_started, restart: true}}}}
+networks: {{back: {{internal: true}}, front: }}
+secrets: {{key: {{environment: KEY}}}}
+configs: {{hook: {{content: "#!/bin/sh\\necho hooked"}}}}
+"""
+
+
+def test_a_compose_project_gets_its_isolation_and_its_restarts(cluster):
+    host = cluster[0]
+    host.write("/root/compose.yaml", RESTRICTED)
+    host.run("KEY=sesame muster apply /root/compose.yaml --yes")
+
+    def inside(member, script):
+        return host.run(f"muster exec back/{member} -- sh -c '{script}'").split()
+
+    def reaches(member, url):
+        return inside(member, f"timeout 10 wget -q -O /dev/null {url}; echo $?")[-1] == "0"
+
+    outside = f"http://{shop.ADDRESS}/cgi-bin/ping"
+    assert [reaches("web", outside), reaches("db", outside)] == [True, False]
+    assert reaches("db", "http://web/group")
+    assert reaches("web", "http://db/group")
+    modes = inside("db", "stat -c %u:%g:%a /run/secrets/key /hook")
+    assert modes == ["999:0:400", "0:1000:550"]
+    assert inside("db", "cat /run/secrets/* 2>/dev/null; echo; /hook") == ["sesame", "hooked"]
+    inside("web", "touch /dev/shm/old")
+    host.run("muster restart back/db")
+    assert inside("web", "ls /dev/shm") == []
+    host.run("muster rm back")
+
+
 def test_a_removed_stack_leaves_nothing(cluster):
     cluster.run("muster rm shop")
     await_clean(cluster)

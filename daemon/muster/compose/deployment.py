@@ -23,12 +23,14 @@ from muster.scheduler.commands.images.engines import NotInstalled, engines, find
 from muster.scheduler.commands.images.local_image import LocalImage
 from muster.scheduler.commands.uploads import stored_image_entry
 from muster.scheduler.commands.waiting import call_with_retry
+from muster_protocol.base.features import MEMBER_RULES
 from muster_protocol.control.programs import HostRow, ProgramRow
 from muster_protocol.errors import UsageError
 from muster_protocol.programs.folders import mounted_folders
 from muster_protocol.programs.images import pushed_containers, pushed_images
 from muster_protocol.programs.plans import basis_of
 from muster_protocol.programs.records import Program, Task
+from muster_protocol.programs.requirements import required_features
 from muster_protocol.scheduler.placement import mismatch
 
 
@@ -47,6 +49,13 @@ def prepared(args: argparse.Namespace, context: Context) -> tuple[dict[str, Any]
     def stored() -> Program | None:
         return next((row.program for row in listed().programs if row.name == project.name), None)
 
+    def in_cluster() -> Deployed:
+        program = stored()
+        # A host that returns with an old worker must not lift the rules of a deployed project.
+        has_rules = program is not None and MEMBER_RULES in required_features(program)
+        is_old = not (has_rules or MEMBER_RULES.in_cluster(listed().common_version))
+        return replace(_deployed_folders(context, project.name, program), is_old=is_old)
+
     try:
         project = load([args.file, *args.overrides], args.env_file, context.environ, report)
         project = replace(project, keeps_secrets=args.keep_secrets)
@@ -58,7 +67,7 @@ def prepared(args: argparse.Namespace, context: Context) -> tuple[dict[str, Any]
             data=None,
             profiles=args.profile,
             builds=True,
-            deployed=lambda: _deployed_folders(context, project.name, stored()),
+            deployed=in_cluster,
         )
     except TooLarge as error:
         raise UsageError(f"{args.file}: {error}") from error

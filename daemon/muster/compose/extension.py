@@ -19,6 +19,8 @@ EXTENSION: Final = "x-muster"
 INNER_FLAGS: Final = {"secret": "stored", "inline-file": "executable"}
 """The keys whose entries are tables with a flag."""
 
+REPLACING: Final = ("store", "store_true")
+
 OF_COMPOSE: Final = ("members", "units", "unit", "image", "name")
 
 
@@ -61,7 +63,7 @@ def extend(table: dict[str, Any], options: Mapping[str, Any]) -> None:
         option = BY_KEY[key]
         if value is None:
             table.pop(key, None)
-        elif key not in table or key == "data" or KINDS[option.kind].action == "store":
+        elif key not in table or key == "data" or KINDS[option.kind].action in REPLACING:
             table[key] = value
         elif key == "inline-file":
             table[key] = [*table[key], *values.sequence(value)]

@@ -44,10 +44,12 @@ class Match(enum.Enum):
 
 class Deployed(msgspec.Struct, frozen=True):
     """`versions`: the folders of each version of a group, the present one first. `is_removed`: only
-    its data are left. Without any versions, release 0.6.0 has then chosen their folders."""
+    its data are left. Without any versions, release 0.6.0 has then chosen their folders.
+    `is_old`: the cluster cannot take the keys of `member_rules`."""
 
     versions: Sequence[Mapping[MountPoint, str]] = ()
     is_removed: bool = False
+    is_old: bool = False
 
 
 class Folders:

@@ -34,10 +34,12 @@ class Mount(msgspec.Struct, frozen=True):
 
 
 class Granted(msgspec.Struct, frozen=True):
-    """A secret or config of a service. Compose applies `mode` only to one without a `file`."""
+    """A secret or config of a service. Compose ignores the other keys for one with a `file`."""
 
     source: str
     mode: int = 0o444
+    uid: str = "0"
+    gid: str = "0"
 
 
 class Paths(msgspec.Struct, frozen=True):

@@ -249,7 +249,8 @@ def _granted(value: Any, directory: str) -> dict[str, Granted]:
         given = values.fields(entry, ("source", "target", "uid", "gid", "mode"))
         source = values.text(given.get("source"))
         path = posixpath.join(directory, values.text(given.get("target", source)))
-        granted[path] = Granted(source, values.mode(given.get("mode", "0444")))
+        owner = (str(given.get(key) or 0) for key in ("uid", "gid"))
+        granted[path] = Granted(source, values.mode(given.get("mode", "0444")), *owner)
     return granted
 
 

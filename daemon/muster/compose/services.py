@@ -20,6 +20,7 @@ from muster.compose.variables import read_env_file
 from muster_protocol.errors import UsageError
 from muster_protocol.programs.ports import PORTS, published
 from muster_protocol.programs.records import START_GRACE_S
+from muster_protocol.programs.rules.containers import PERMISSIONS
 
 STARTED: Final = "service_started"
 HEALTHY: Final = "service_healthy"
@@ -156,7 +157,8 @@ class Service:
     """`table` lacks what depends on the other services: mounts, names of ports, and the order.
     `needs`: the conditions of `depends_on`, by service. `links`: pairs of a service and an
     alias. `secrets`: those of `mounts` that Compose calls so. `secret_variables`: the variables
-    that hold its other secrets, by path. `options`: its `x-muster`."""
+    that hold its other secrets, by path. `options`: its `x-muster`. `permissions`: as the member's.
+    `restarts_with`: those of `needs` that have `restart`."""
 
     def __init__(
         self, name: str, project: Project, report: Report, *, builds: bool = False
@@ -172,9 +174,12 @@ class Service:
         self.mounts: list[Mount] = []
         self.secrets: list[Mount] = []
         self.secret_variables: dict[str, str] = {}
+        self.permissions: dict[str, str] = {}
+        self.restarts_with: list[str] = []
         self.ports: list[str] = []
         self.aliases: list[str] = []
         self.networks = ["default"]
+        self.internal_networks: list[str] = []
         self.needs: dict[str, str] = {}
         self.optional_needs: list[str] = []
         self.links: list[tuple[str, str]] = []
@@ -340,6 +345,7 @@ class Service:
             if is_external or len(entry.keys() & kinds) != 1:
                 raise UsageError(f"{source} needs one of these, and no other: {', '.join(kinds)}")
             is_kept = section == "secrets" and self._project.keeps_secrets
+            self._restrict(section, os.path.normpath(target), granted, is_file="file" in entry)
             if "file" not in entry:
                 self._granted_text(section, target, entry, granted.mode, is_kept=is_kept)
                 continue
@@ -350,17 +356,26 @@ class Service:
             self.mounts.append(Mount("file", entry["file"], path, ("ro",), written=written))
             if section == "secrets":
                 self.secrets.append(self.mounts[-1])
-        if section == "configs":
+        if section == "configs" and not self.permissions.keys() >= sources.keys():
             self._note("`configs` are plain files that each user in the container may read")
+
+    def _restrict(self, section: str, path: str, granted: Granted, *, is_file: bool) -> None:
+        usual = (0o444, 0o555) if section == "configs" else (0o444,)
+        if granted.uid == granted.gid == "0" and granted.mode & 0o555 in usual:
+            return
+        permissions = f"{granted.uid}:{granted.gid}:{granted.mode & 0o777:04o}"
+        if not is_file and re.fullmatch(PERMISSIONS, permissions):
+            self.permissions[path] = permissions
+            return
+        reason = "Compose ignores them for a `file`, too" if is_file else "write numbers"
+        what = f"each user in the container may read {path}, despite `uid`, `gid` and `mode`"
+        self._report.ask(f"`{section}`: {what}: {reason}", self.name)
 
     def _granted_text(
         self, section: str, target: str, entry: dict[str, Any], mode: int, *, is_kept: bool
     ) -> None:
         path = os.path.normpath(target)
         is_executable = bool(mode & stat.S_IXUSR)
-        if not mode & stat.S_IROTH:
-            what = f"each user in the container may read {path}, despite its `mode`"
-            self._report.ask(f"`{section}`: {what}", self.name)
         if "content" in entry:
             self.add_file(path, values.text(entry["content"]), is_executable=is_executable)
             return
@@ -413,8 +428,7 @@ class Service:
             if not values.flag(fields.get("required", "true")):
                 self.optional_needs.append(name)
             if values.flag(fields.get("restart", "false")):
-                what = f"`restart` is ignored: it keeps running when a release replaces {name}"
-                self._report.ask(f"`depends_on`: {what}", self.name)
+                self.restarts_with.append(name)
 
     def _links(self, value: Any) -> None:
         for link in values.texts(value):

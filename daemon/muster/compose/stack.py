@@ -15,6 +15,7 @@ from muster.compose import values
 from muster.compose.builds import Build
 from muster.compose.extension import EXTENSION, extend, keep_stored_secrets, options_of
 from muster.compose.folders import Deployed
+from muster.compose.member_rules import set_rules
 from muster.compose.order import in_start_order
 from muster.compose.project import Project
 from muster.compose.replicas import check_replicas, counts_of
@@ -93,7 +94,9 @@ def stack_of(
     services = in_start_order(services, report, has_replicas=max(counts.values(), default=1) > 1)
     _name_ports(services)
     secret_bytes = sum(place_secrets(service, project, report) for service in services)
-    storage = Storage(project, data, report, Deployed() if report.is_refused else deployed())
+    cluster = Deployed() if report.is_refused else deployed()
+    set_rules(services, report, is_old=cluster.is_old)
+    storage = Storage(project, data, report, cluster)
     storage.place(services, file_bytes_max=_free_bytes(services, data) - secret_bytes)
     for service in services:
         with report.at(f"{service.name}: {EXTENSION}"):
@@ -169,23 +172,24 @@ def _check_dependencies(services: list[Service], project: Project, report: Repor
 
 def _check_networks(services: list[Service], project: Project, report: Report) -> None:
     networks = {"default": {}, **project.model["networks"]}
-    ignored = ("internal", "ipam", "enable_ipv4", "enable_ipv6", "driver_opts", "attachable")
+    ignored = ("ipam", "enable_ipv4", "enable_ipv6", "driver_opts", "attachable")
     for service in services:
         for name in service.networks:
             with report.at(f"{service.name}: networks: {name}"):
                 if name not in networks:
                     raise UsageError("it is not among the top-level networks")
                 given = values.fields(
-                    networks[name], ("name", "labels", "driver", "external", *ignored)
+                    networks[name], ("name", "labels", "driver", "external", "internal", *ignored)
                 )
                 if values.is_set(given.get("external")):
                     raise UsageError("it is external, but only members are in a group's network")
                 if given.get("driver", "bridge") != "bridge":
                     raise UsageError("the network of a group is a bridge")
+                if values.is_set(given.get("internal")):
+                    service.internal_networks.append(name)
                 for key in [key for key in ignored if values.is_set(given.get(key))]:
-                    what = "the group has a plain IPv4 network, with access to the outside"
-                    notify = report.ask if key == "internal" else report.note
-                    notify(f"`networks`: `{key}` of {name} is ignored: {what}")
+                    what = "the group has a plain IPv4 network"
+                    report.note(f"`networks`: `{key}` of {name} is ignored: {what}")
     used = sorted({name for service in services for name in service.networks})
     if len(used) > 1:
         report.ask(f"`networks`: {', '.join(used)} are one now: each member reaches all others")
@@ -242,7 +246,8 @@ def _free_bytes(services: list[Service], data: str) -> int:
 def _check_member(service: Service, project: Project, context: Context, report: Report) -> None:
     """By itself, so that the refusal names the service. `stack_of` then checks the whole group."""
     of_the_group = ("once", "migration", "await-health", "file", "inline-file", "artifact")
-    table = {key: value for key, value in service.table.items() if key not in of_the_group}
+    left_out = (*of_the_group, "permissions", "restart-with")
+    table = {key: value for key, value in service.table.items() if key not in left_out}
     table["image"] = table["image"] or "refused"
     try:
         from_table({"members": [service.table | table]})

@@ -25,7 +25,7 @@ from muster.worker.artifacts.fetches import Fetches
 from muster.worker.check_commands import CheckCommands
 from muster.worker.containers import lanes
 from muster.worker.containers.attachments import Attachments
-from muster.worker.containers.containers import Containers
+from muster.worker.containers.containers import Containers, restricted_secrets
 from muster.worker.containers.image_checks import check_of_oci_image
 from muster.worker.groups.group import Group
 from muster.worker.groups.group_setup import GroupSetup
@@ -394,7 +394,9 @@ class ContainerDriver(WorkloadDriver[Container]):
                 assert task.container is not None
                 task = replace(task, container=replace(task.container, publish=(), routed=()))
                 network = await stack.enter_async_context(lanes.connected(lane))
-            files = stack.enter_context(self.host.files.of_container(task.files))
+            given = *task.files, *restricted_secrets(self.workload, run.secrets)
+            permissions = self.workload.permissions
+            files = stack.enter_context(self.host.files.of_container(given, permissions))
             options = *mounts.options, *network, *files
             command = stack.enter_context(
                 containers.of_instance(replace(run, task=task), name, *options, readable=readable)

@@ -76,6 +76,12 @@ def isolating(bridge: str, version: int = 4) -> Iterator[Drop]:
         yield Drop("forward", nft, f"{iptables} --ctorigdst 127.0.0.0/8")
 
 
+def enclosing(bridge: str, address: str) -> Drop:
+    """The container with this address connects to nothing beyond its bridge and its host."""
+    nft = f'iifname "{bridge}" oifname != "{bridge}" ip saddr {address}'
+    return Drop("forward", nft, f"-i {bridge} ! -o {bridge} -s {address}")
+
+
 def hiding(address: str, protocol: str, ports: range) -> list[Drop]:
     """Nobody reaches these ports at this address."""
     nft = f"ip daddr {address} {protocol} dport >= {ports[0]} {protocol} dport <= {ports[-1]}"

@@ -129,6 +129,10 @@ SALVAGE = Feature("backups and `muster rm` go on without a damaged page", 8, con
 ACCESS_LOG = Feature("`muster ingress enable --access-log`, and `muster requests`", 8, 8)
 LOG_SEARCHES = Feature("`muster logs --until` and `--grep`", control_minor=8)
 KILL_MODE = Feature("`--kill-mode mixed`", 8, 8)
+MEMBER_RULES = Feature("`internal`, `permissions` and `restart-with` of a member", 8, 8)
+LINKED_VOLUMES = Feature(
+    "a new volume cannot share the directory of a stopped program by a link", 8, 8
+)
 SITE_FIGURES = Feature("the charts of routes and the figures of databases on the page", 8)
 
 STOP_REQUESTS = Feature("asking the leader whether a node may stop", peer_version=1)

@@ -819,7 +819,8 @@ class ProgramsResult(Result, frozen=True, kw_only=True):
     """`is_held`: the programs come from a backup or a recovered cluster, and none starts before
     `programs.resume`. `is_store_full`: agents may be unable to start, or to save their states.
     `former_hosts`: those that may have a lease of the former cluster, which prolongs a hold.
-    `starting_hosts`: those that are not in `hosts` yet, but whose worker is expected soon."""
+    `starting_hosts`: those that are not in `hosts` yet, but whose worker is expected soon.
+    `common_version`: the lowest of the cluster's version and those of its workers; 0 if unknown."""
 
     schema: str = "muster.programs/1"
     is_held: bool
@@ -829,6 +830,7 @@ class ProgramsResult(Result, frozen=True, kw_only=True):
     former_hosts: list[str] = []
     starting_hosts: list[str] = []
     drains: list[DrainRow] = []
+    common_version: int = 0
 
 
 class ChoiceRow(Result, frozen=True, kw_only=True):

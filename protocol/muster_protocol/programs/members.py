@@ -35,7 +35,7 @@ one that hung at night must not block the morning's release."""
 def digests_of(program: Program) -> GroupDigests:
     """The digests of a group's declaration."""
     task = program.task
-    members = {}
+    members: dict[str, bytes] = {}
     overlapping = starting_first(task)
     secrets = _secrets(program, "")
     # `not_as_root` only decides whether a host takes a version.
@@ -49,7 +49,8 @@ def digests_of(program: Program) -> GroupDigests:
         plain = replace(member, container=container, not_as_root=False, replicas=0)
         own = plain, _secrets(program, name), program.member_restarts.get(name)
         inherited = [secrets] if overlapping else [] if member.schedule else migrations
-        members[name] = _digest(*own, *inherited)
+        followed = (members.get(each) for each in member.restarts_with)
+        members[name] = _digest(*own, *inherited, *followed)
         if member.is_migration:
             migrations.append(members[name])
         elif member.once or member.is_mount:  # the members after it build on it
@@ -72,6 +73,8 @@ def _prepared_for(group: Task, member: Task) -> Iterator[tuple[str, ...]]:
         yield "holder", member.name, *(f"{host}:{own}" for own, host in container.routed)
     if group.has_network and not container.network:
         yield "names", member.name, container.hostname, *container.aliases
+    if container.is_internal:
+        yield "internal", member.name
     sources = (volume.partition(":")[0] for volume in container.volumes if group.data)
     yield from (("folder", source) for source in sources if VOLUME_NAME.fullmatch(source))
 

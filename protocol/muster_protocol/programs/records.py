@@ -307,6 +307,10 @@ class Container(Record, frozen=True, kw_only=True):
     starts_first: bool = False
     """A new version starts beside the old one, and gets the traffic once it is healthy. The daemon
     stores a single container with this option as a group with one member."""
+    is_internal: bool = False
+    """This member connects only to the others in its group's network, and to its host."""
+    permissions: dict[str, str] = {}
+    """For a member: UID:GID:MODE of some of its files and secrets, by their paths in it."""
 
     @property
     def has_own_ports(self) -> bool:
@@ -427,6 +431,8 @@ class Task(Record, frozen=True, kw_only=True):
     """This member runs in so many instances of its group. 0: in as many as `Program.replicas`."""
     stops_its_children: bool = False
     """Only the main process of its command gets SIGTERM, and has to end the others."""
+    restarts_with: tuple[str, ...] = ()
+    """A release that replaces one of these earlier members also restarts this one."""
 
     @property
     def addresses(self) -> tuple[str, ...]:

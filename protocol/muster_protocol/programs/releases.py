@@ -4,10 +4,10 @@ With `deploy` for all names, a caller may declare any program. It gives none mor
 itself, and does not change one that has more.
 
 A *limited* `deploy` makes only a release of an existing program: it changes the image's tag, the
-code, its packages, the command, the environment, files, artifacts and secrets. All other fields can
-lead to root or to another program, and so can any change of what runs with privileges. The
-comparison starts from the old record and lists what may differ, so a new field is refused until
-somebody allows it here.
+code, its packages, the command, the environment, files, artifacts and secrets, and a member's
+`permissions` and `restart-with`. It may add `internal`. All other fields can lead to root or to
+another program, and so can any change of what runs with privileges. The comparison starts from the
+old record and lists what may differ, so a new field is refused until somebody allows it here.
 """
 
 from __future__ import annotations
@@ -179,7 +179,8 @@ def _released(before: Task, after: Task, start_periods: list[float]) -> Task:
         image = new.image if is_retagged else container.image
         container = replace(container, image=image, digest=new.digest, resolve=new.resolve)
         container = replace(container, routed=new.routed)  # it follows from the routes
-        container = replace(container, secret_env=new.secret_env)
+        container = replace(container, secret_env=new.secret_env, permissions=new.permissions)
+        container = replace(container, is_internal=container.is_internal or new.is_internal)
         if _has_same_tmpfs(before, after):
             container = replace(container, tmpfs=new.tmpfs)
         if container.pushed and new.pushed:  # whether it comes from a registry stays as it is
@@ -203,6 +204,7 @@ def _released(before: Task, after: Task, start_periods: list[float]) -> Task:
         environment=after.environment,
         files=after.files,
         secrets=after.secrets,
+        restarts_with=after.restarts_with,
     )
 
 

@@ -144,6 +144,7 @@ class HostView(msgspec.Struct, frozen=True, array_like=True):
     gpus: tuple[Gpu, ...] = ()
     failover: FailoverTime = FailoverTime()
     architecture: str = ""
+    worker_version: UInt = 0
 
 
 class LeaseView(msgspec.Struct, frozen=True, array_like=True):

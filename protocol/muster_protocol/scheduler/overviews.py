@@ -126,6 +126,7 @@ class Overviews(msgspec.Struct):
                     gpus=worker.renew.facts.gpus,
                     failover=worker.renew.failover,
                     architecture=worker.renew.facts.architecture,
+                    worker_version=worker.renew.known_version,
                 )
                 for worker in self.survey.open_workers(stored).values()
             ),

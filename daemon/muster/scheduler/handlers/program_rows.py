@@ -125,6 +125,7 @@ class ProgramRows:
         self._names = node.names()
         self._members = {member.id: member for member in node.members()}
         self._wall = node.clock.wall()
+        self._versions = [node.cluster_version(), *(x.worker_version for x in overview.hosts)]
 
     def result(self, only: str = "") -> ProgramsResult:
         """All programs and hosts, or `only` one program, or the instance with one agent of it."""
@@ -134,6 +135,7 @@ class ProgramRows:
             is_held=self._overview.is_held,
             is_store_full=self._overview.is_store_full,
             former_hosts=sorted(map(self._name, self._overview.former_hosts)),
+            common_version=min(self._versions),
             starting_hosts=list(self._overview.starting),
             drains=[drain_row(each, self._name(each.node)) for each in self._overview.drains],
             programs=[self.program(name, key) for name in names if only in ("", name)],

@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import os
 import re
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -55,7 +55,7 @@ from muster_protocol.errors import UsageError
 from muster_protocol.programs.artifacts import variable_of
 from muster_protocol.programs.exchange import RunInstance
 from muster_protocol.programs.reasons import Code, Plain, Reason
-from muster_protocol.programs.records import Container, Health, Task
+from muster_protocol.programs.records import ConfigFile, Container, Health, Task
 from muster_protocol.programs.secret_variables import secret_variables
 from muster_protocol.programs.wording import say
 
@@ -272,6 +272,13 @@ class Containers:
                 )
             finally:
                 self.podman.remove_soon(name)
+
+
+def restricted_secrets(container: Container, secrets: Mapping[str, bytes]) -> list[ConfigFile]:
+    """The secrets with `permissions`. Each is mounted over its file in `SECRETS`, because Podman
+    gives that whole directory to the container's user."""
+    files = (ConfigFile(path=f"{SECRETS}/{name}", content=secrets[name]) for name in secrets)
+    return [file for file in files if file.path in container.permissions]
 
 
 def _exists(root: Path, path: str) -> bool:

@@ -122,7 +122,7 @@ class Networks:
             options = member_options(group, name, subnet, hosts_file)
             by_member = dict(zip(group.member_names, options, strict=True))
             lanes = self._lanes(group, name, subnet, bridge)
-            async with self._firewall.isolating(bridge):
+            async with self._firewall.isolating(bridge, internal_addresses(group, subnet, lanes)):
                 yield GroupNetwork(by_member, lanes)
         finally:
             self._created.pop(run.epoch, None)
@@ -234,6 +234,18 @@ def member_options(
         if own
         else ()
         for member, (own, address) in zip(group.members, members, strict=True)
+    ]
+
+
+def internal_addresses(
+    group: Task, subnet: ipaddress.IPv4Network, lanes: Mapping[str, Sequence[Lane]]
+) -> list[str]:
+    """All addresses at which `internal` members may run. Errors: CannotStart."""
+    return [
+        str(address)
+        for member, (_, own) in zip(group.members, _members(group, subnet), strict=True)
+        if member.container is not None and member.container.is_internal
+        for address in (own, *(lane.address for lane in lanes.get(member.name, ())))
     ]
 
 

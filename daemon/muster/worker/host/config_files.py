@@ -10,7 +10,7 @@ import ctypes
 import itertools
 import os
 import shutil
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path, PurePosixPath
 from typing import Final
 
@@ -50,17 +50,22 @@ class ConfigFiles:
             yield {"MUSTER_FILES": str(directory)}
 
     @contextlib.contextmanager
-    def of_container(self, files: Sequence[ConfigFile]) -> Iterator[list[str]]:
-        """The options of `podman run` that mount these files, for all users in the container."""
+    def of_container(
+        self, files: Sequence[ConfigFile], permissions: Mapping[str, str] = {}
+    ) -> Iterator[list[str]]:
+        """The options of `podman run` that mount these files. All users in the container may read
+        those without `permissions`."""
         if not files:
             yield []
             return
         named = {str(number): file for number, file in enumerate(files)}
-        with self._written(named, os.geteuid()) as directory:
+        with self._written(named, os.geteuid(), permissions) as directory:
             yield [f"--volume={directory}/{name}:{file.path}:ro" for name, file in named.items()]
 
     @contextlib.contextmanager
-    def _written(self, files: dict[str, ConfigFile], uid: int) -> Iterator[Path]:
+    def _written(
+        self, files: dict[str, ConfigFile], uid: int, permissions: Mapping[str, str] = {}
+    ) -> Iterator[Path]:
         """A directory with these files, by their paths in it. Errors: CannotStart."""
         private = self._directory / str(next(self._numbers))
         directory = private / "files"  # of the worker, so that the program cannot change it
@@ -68,11 +73,15 @@ class ConfigFiles:
             try:
                 private.mkdir(mode=0o700)
                 cleanup.callback(shutil.rmtree, private, ignore_errors=True)
-                is_executable = any(file.is_executable for file in files.values())
-                if is_executable and os.statvfs(private).f_flag & os.ST_NOEXEC:
+                may_run = permissions or any(file.is_executable for file in files.values())
+                if may_run and os.statvfs(private).f_flag & os.ST_NOEXEC:
                     cleanup.enter_context(_tmpfs(private))
                 for path, file in files.items():
                     _write(directory, path, file)
+                    if file.path in permissions:
+                        owner, group, mode = permissions[file.path].split(":")
+                        (directory / path).chmod(int(mode, 8))
+                        os.chown(directory / path, int(owner), int(group))
                 os.chown(private, uid, -1)
             except OSError as error:
                 reason = f"cannot write its configuration files: {error.strerror}"

@@ -3,7 +3,7 @@
 * Only the cluster's members, and `route_sources`, reach a container's routed port.
 * The declared ports of containers pass the default policy of Docker or ufw (`open_ports`).
 * A group's network is reachable only by its published ports. netavark's own option `isolate` would
-  also cut these off from other groups.
+  also cut these off from other groups. An `internal` member starts no connection to other networks.
 * A port that a container publishes on all addresses is hidden at other programs' floating
   addresses. An address without a program is exempt: it exists to lead to others.
 * Podman cannot publish a port on an address that the host lacks. So such a version on trial has its
@@ -77,7 +77,7 @@ class Firewall:
         self._clock = clock
         self._logger = logger
         self._instances: list[OrderedInstance] = []
-        self._bridges: list[str] = []
+        self._bridges: list[tuple[str, Sequence[str]]] = []
         self._attachments: list[Attachment] = []
         self._entries: list[Address] = []
         self._leaving: list[Sequence[str]] = []
@@ -152,9 +152,12 @@ class Firewall:
             return self._with(self._instances, instance)
         return contextlib.nullcontext()
 
-    def isolating(self, bridge: str) -> contextlib.AbstractAsyncContextManager[None]:
-        """The rules for the network of a group. Errors: CannotStart."""
-        return self._with(self._bridges, bridge)
+    def isolating(
+        self, bridge: str, internal: Sequence[str] = ()
+    ) -> contextlib.AbstractAsyncContextManager[None]:
+        """The rules for the network of a group. `internal`: the addresses of such members. Errors:
+        CannotStart."""
+        return self._with(self._bridges, (bridge, internal))
 
     def confining(self, entry: Address) -> contextlib.AbstractAsyncContextManager[None]:
         """The rules for the entry of a database. Errors: CannotStart."""
@@ -270,8 +273,9 @@ class Firewall:
                     yield from firewall_rules.opening_published(bridge, port, version)
 
     def _between_programs(self) -> Iterator[Drop]:
-        for bridge in self._bridges:
+        for bridge, internal in self._bridges:
             yield from isolating(bridge)
+            yield from (firewall_rules.enclosing(bridge, address) for address in internal)
         runs = [each.run for each in self._instances]
         # A member has the name of its group. Programs of an earlier release may share an address.
         addresses = {run.name: ip for run in runs if "." in (ip := floating_ip(run.task))}

@@ -64,6 +64,9 @@ ULIMIT: Final = (
     r"|stack)=(?P<soft>-1|[0-9]{1,18})(:(?P<hard>-1|[0-9]{1,18}))?"
 )
 
+PERMISSIONS: Final = r"[0-9]{1,9}:[0-9]{1,9}:0?[0-7]{3}"
+AMONG_SECRETS: Final = r"/run/secrets/[^/]+"
+
 PUBLISHED_MAX: Final = 256
 """The daemon compares all pairs."""
 
@@ -104,6 +107,7 @@ def why_no_container(task: Task) -> str:
     both = [name for name in container.cap_add if name in container.cap_drop]
     twice = repeated([*container.secret_env, *task.environment])
     signals = filter(None, [container.stop_signal])
+    no_files = sorted(container.permissions.keys() - {file.path for file in task.files})
     return first_broken(
         (
             re.fullmatch(IMAGE, container.image) is None,
@@ -128,6 +132,8 @@ def why_no_container(task: Task) -> str:
         ),
         (container.pids_max > PIDS_MAX, f"`pids-limit` is at most {PIDS_MAX}"),
         broken_if(_why_no_ulimits(container.ulimits)),
+        _each(list(container.permissions.values()), PERMISSIONS, "UID:GID:MODE such as 70:70:0400"),
+        _each(no_files, AMONG_SECRETS, "file or secret of it, so it has no `permissions`"),
         broken_if(why_no_mounts(container.volumes)),
         _each(container.tmpfs, TMPFS, "tmpfs such as /tmp or /tmp:size=64m"),
         broken_if(_why_no_tmpfs(task, container)),

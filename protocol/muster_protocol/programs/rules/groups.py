@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
 from msgspec.structs import replace
 
 from muster_protocol.programs.member_jobs import jobs_of, last_started
 from muster_protocol.programs.ports import published
-from muster_protocol.programs.records import Program, Task
+from muster_protocol.programs.records import Container, Program, Task
 from muster_protocol.programs.rules.broken import broken_if, first_broken, first_reason, repeated
 from muster_protocol.programs.rules.containers import why_no_name, why_ports_collide
 from muster_protocol.programs.rules.paths import VOLUME_NAME, why_no_volume
@@ -90,12 +91,15 @@ def why_no_group(program: Program) -> str:
 
 def why_member_only(task: Task) -> str:
     """Why a program's own task cannot have what it has: that is for members."""
-    has_alias = task.container is not None and task.container.aliases
+    container = task.container or Container(image="")
     key = first_broken(
         (task.name, "name"),
         (task.restarts_alone, "restart"),
         (not task.awaits_health, "await-health"),
-        (has_alias, "alias"),
+        (container.aliases, "alias"),
+        (container.is_internal, "internal"),
+        (container.permissions, "permissions"),
+        (task.restarts_with, "restart-with"),
         (task.is_migration, "migration"),
         (task.schedule, "schedule"),
         (task.replicas, "Task.replicas"),
@@ -123,7 +127,19 @@ def why_no_owner(task: Task) -> str:
 def _numbered(group: Task, index: int) -> str:
     member = group.members[index]
     reason = _why_no_member(member) or _why_not_in(group, member)
+    reason = reason or _why_no_restart_with(member, group.member_names[:index])
     return f"member {index + 1}: {reason}" if reason else ""
+
+
+def _why_no_restart_with(member: Task, earlier: Sequence[str]) -> str:
+    unknown = first_reason(name for name in member.restarts_with if name not in earlier)
+    return first_broken(
+        (unknown, f"`restart-with` names {unknown}, which is no member before it"),
+        (
+            member.restarts_with and (member.once or member.schedule),
+            "it runs to its end: leave out `restart-with`",
+        ),
+    )
 
 
 def _why_no_member(task: Task) -> str:
@@ -198,6 +214,10 @@ def _why_not_in(group: Task, member: Task) -> str:
         (
             container.aliases and not group.has_network,
             'an `alias` needs a network: write network = "private" above the members',
+        ),
+        (
+            container.is_internal and (container.network or not group.has_network),
+            "`internal` is for a member in the `network` of its group",
         ),
         (group.data and leaving, f"write the volume {leaving} without .."),
         broken_if(group.data and _why_hidden(group, member)),

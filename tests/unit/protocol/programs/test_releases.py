@@ -27,8 +27,9 @@ AGENT = AgentCode(module="shop", digest="1")
 
 ALLOWED = {
     Program: {"on_failure", "healthy_within_s"},
-    Task: {"command", "environment", "files", "secrets", "deps", "artifacts", "blobs"},
-    Container: {"digest", "resolve", "routed", "secret_env"},
+    Task: {"command", "environment", "files", "secrets", "deps", "artifacts", "blobs"}
+    | {"restarts_with"},
+    Container: {"digest", "resolve", "routed", "secret_env", "permissions", "is_internal"},
     AgentCode: {"module", "kind", "digest", "lock"},
 }
 SET_BY_THE_DAEMON = {

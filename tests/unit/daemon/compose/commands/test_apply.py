@@ -17,7 +17,9 @@ from muster.compose import deployment, short_names
 from muster.scheduler.handlers.versions import Versions
 from muster.store.handlers.stored_records import StoredRecords
 from muster_protocol.access.rights import rights_of
+from muster_protocol.base.features import MEMBER_RULES
 from muster_protocol.errors import Refused
+from muster_protocol.programs.members import changed_members
 from muster_protocol.programs.records import (
     DECODERS,
     PROGRAMS,
@@ -27,6 +29,7 @@ from muster_protocol.programs.records import (
     Task,
 )
 from muster_protocol.programs.releases import released
+from muster_protocol.programs.requirements import required_features
 from testkit.commandline import muster
 from testkit.image_archives import fake_docker, saved_image
 from testkit.program_cluster import ProgramsDaemon
@@ -107,7 +110,9 @@ def test_the_project_of_the_manual_is_built_once_and_then_unchanged(project):
 def test_a_variable_takes_a_stored_secret_and_an_export_keeps_both_it_and_the_image(project):
     text = "services: {web: {build: ., x-muster: {secret-env: {URL: url}}}}\n"
     with_file = text + "x-muster: {secret: {url: file}}"
-    assert "no stored secret 'url'" in project.apply(text, "--build", code=2)
+    refusal = project.apply(text, "--build", code=2)
+    assert "no stored secret 'url'" in refusal
+    assert "muster postgres add NAME DATABASE --for " in refusal
     Path("file").write_text("two\nlines")
     assert "not one line" in project.apply(with_file, "--build", code=2)
     Path("file").write_text("postgres://\n")
@@ -339,18 +344,91 @@ def test_a_machine_without_a_pushed_image_changes_settings_but_not_in_a_dry_run(
 @pytest.mark.parametrize(
     ("keys", "networks", "warning"),
     [
-        ("networks: [a]", "{a: {internal: true}}", "`internal` of a is ignored"),
         ("networks: [a]", "{a: {}}", "a, default are one now"),
         (
-            "depends_on: {db: {condition: service_started, restart: true}}",
+            "x-muster: {once: true}, depends_on: {db: {condition: service_started, restart: true}}",
             "{}",
-            "it keeps running when a release replaces db",
+            "a release of db does not start it again",
         ),
         ("volumes: [/app/modules]", "{}", "/app/modules keeps the files of its first image"),
     ],
 )
 def test_a_later_release_warns_of_a_key_that_misses_its_purpose(project, keys, networks, warning):
-    """`internal: true` was added to a deployed project, and the command only said "unchanged"."""
+    """A second network was added to a deployed project, and the command only said "unchanged"."""
     project.apply("services: {db: {image: db}, web: {build: .}}", "--build", "--yes")
     text = f"services: {{db: {{image: db}}, web: {{build: ., {keys}}}}}\nnetworks: {networks}"
     assert warning in project.apply(text, "--yes")
+
+
+RESTRICTED = """
+services:
+  db:
+    image: db:1
+    networks: [back]
+    secrets: [{source: key, uid: "70", mode: 0400}]
+    configs: [{source: text, target: /a, gid: 5, mode: 0550}, {source: text, target: /b}]
+  web:
+    image: web
+    networks: [back, front]
+    depends_on: {db: {condition: service_started, restart: true}}
+  other: {image: other, networks: [front], depends_on: [db]}
+networks: {back: {internal: true}, front: }
+secrets: {key: {environment: DB_PASSWORD}}
+configs: {text: {content: a}}
+"""
+
+
+def hold_back(project, monkeypatch, what):
+    """Give the cluster, or one of its workers, the version of release 0.6.0."""
+    ask = project.model.overview
+
+    async def overview(*args, **options):
+        seen = await ask(*args, **options)
+        return replace(seen, hosts=[replace(seen.hosts[0], worker_version=7), *seen.hosts[1:]])
+
+    if what == "worker":
+        monkeypatch.setattr(project.model, "overview", overview)
+    else:
+        monkeypatch.setattr(project.model.node, "cluster_version", lambda: 7)
+
+
+def test_services_get_their_isolation_and_follow_their_dependency(project):
+    project.apply(RESTRICTED, "--yes")
+    before = project.stored()
+    db, web, other = before.task.members
+    assert [x.container.is_internal for x in (db, web, other)] == [True, False, False]
+    assert db.container.permissions == {"/run/secrets/key": "70:0:0400", "/a": "0:5:0550"}
+    project.apply(RESTRICTED.replace("db:1", "db:2"), "--yes")
+    assert changed_members(before, project.stored()) == ("db", "web")
+
+
+@pytest.mark.parametrize("what", ["cluster", "worker"])
+def test_a_project_that_asks_for_isolation_applies_during_an_upgrade(project, monkeypatch, what):
+    """Release 0.6.0 took it. After the upgrade, a limited deploy adds the rules, but lifts none."""
+    with monkeypatch.context() as during:
+        hold_back(project, during, what)
+        output = project.apply(RESTRICTED, "--yes")
+    assert len(re.findall("restart its workers, and apply again", output)) == 3
+    loose = project.stored()
+    assert MEMBER_RULES not in required_features(loose)
+    assert "member db: internal: " in project.apply(RESTRICTED, "--yes")
+    strict = project.stored()
+    release = partial(released, rights_of(["deploy:orders"]), who="ci")
+    assert release(loose, replace(loose, task=strict.task)).task == strict.task
+    with pytest.raises(Refused, match="`internal` of member db"):
+        release(strict, replace(strict, task=loose.task))
+    hold_back(project, monkeypatch, "worker")
+    project.apply(RESTRICTED)  # a change would need --yes
+
+
+def test_the_mode_of_a_secret_from_a_file_is_ignored_as_by_compose(project):
+    Path("key").write_text("k")
+    output = project.apply(RESTRICTED.replace("environment: DB_PASSWORD", "file: key"), "--yes")
+    assert "may read /run/secrets/key, despite `uid`, `gid` and `mode`: Compose ignores" in output
+    assert list(project.stored().task.members[0].container.permissions) == ["/a"]
+
+
+def test_a_flag_under_x_muster_overrides_that_of_its_service(project):
+    text = RESTRICTED.replace("image: db:1", "image: db:1\n    x-muster: {internal: false}")
+    project.apply(text, "--yes")
+    assert not project.stored().task.members[0].container.is_internal

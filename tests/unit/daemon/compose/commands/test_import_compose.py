@@ -553,7 +553,7 @@ configs: {hook: {content: "#!/bin/sh"}}
     outcome = imported(text)
     files = members(outcome)["web"]["inline-file"]
     assert [each.get("executable") for each in files] == [True, True, None]
-    assert re.findall(r"may read (/\w), despite its `mode`", outcome.out) == ["/b"]
+    assert members(outcome)["web"]["permissions"] == {"/b": "0:0:0500"}
 
 
 def test_a_missing_source_is_refused_if_it_may_not_be_created(imported: Importer) -> None:

@@ -19,6 +19,7 @@ from muster_protocol.programs.exchange import Described, HealthChecked, Killed, 
 from muster_protocol.programs.members import digests_of
 from muster_protocol.programs.reasons import Code, code_of
 from muster_protocol.programs.records import Allocation, Health, InstanceEnd, Program, Task
+from muster_protocol.programs.wording import say
 from muster_protocol.scheduler.instances import FAILURES_MAX, FAILURES_PER_HOST, freed
 
 NAS = "mnt-nas.mount"
@@ -482,6 +483,18 @@ async def test_a_server_before_a_side_member_still_fails_its_group(autojump_cloc
     host = with_mailer()
     await crash_for_an_hour(host, "web")
     assert host.ended.why == "web failed 10 times in a row"
+
+
+async def test_a_group_ends_with_the_code_of_a_unit_that_systemd_would_restart() -> None:
+    """Otherwise, the leader would give up on the group during an outage of that unit's server."""
+    host = Host()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(host.run)
+        await host.all_up()
+        host.running[DB].status = ExitStatus(1, say(Code.UNIT_RETRIES))
+        host.running[DB].end.set()
+    assert code_of(host.ended.why) is Code.UNIT_RETRIES
+    assert str(host.ended.why) == "redis: it failed soon after its start"
 
 
 async def test_a_side_member_fails_a_group_that_cannot_start_without_it(autojump_clock) -> None:

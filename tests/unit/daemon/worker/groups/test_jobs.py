@@ -68,6 +68,7 @@ async def test_no_member_is_replaced_while_a_migration_runs(host, members, autoj
     assert len(host.events) > 4 or members == (DB,)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_stopped", [False, True])
 async def test_a_hung_migration_ends_with_its_group_or_after_an_hour(
     host, is_stopped, autojump_clock
