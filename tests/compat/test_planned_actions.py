@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 
 import msgspec
+import pytest
 
 from muster_protocol.agents.planned import plan, planned_in
 from muster_protocol.agents.state import SAVED_STATES, SavedState
@@ -45,6 +46,7 @@ sys.stdout.buffer.write(value)
 """Code of that release: a new holder of the state saves it, also weeks later."""
 
 
+@pytest.mark.slow
 def test_an_earlier_release_keeps_what_was_tried(before_volumes: Path) -> None:
     payments = [plan("shop", "Pay", {"n": n}, 1_000.0 + n, ()) for n in range(4)]
     begun, unknown, failed, step = payments

@@ -439,6 +439,24 @@ def copy_of(state: Any) -> Any:
     return decode_state(encode_state(state), type(state))
 
 
+def with_rebuilt_sets(value: Any) -> Any:
+    """The value with sets whose order follows from their elements alone. Otherwise it also depends
+    on the order in which they were added, and on those that were removed. Containers may change in
+    place."""
+    kind: Any = type(value)
+    if kind in (set, frozenset):
+        return kind(sorted(value, key=hash))
+    if is_model(kind):
+        with_rebuilt_sets(vars(value))
+        return value
+    read = _reader(kind)
+    if read is None or _FLAT.issuperset(map(type, read(value))):
+        return value
+    parts = ((at, part, with_rebuilt_sets(part)) for at, part in enumerate(read(value)))
+    changes = {at: new for at, part, new in parts if new is not part}
+    return _with_changes(value, changes, in_place=True) if changes else value
+
+
 class SavedForm:
     """Gives the state of one agent its saved form."""
 

@@ -37,7 +37,7 @@ from muster.base.introspection import annotations_of, parameters_of, without_ali
 from muster.runtime import _constraints, _inference, generators
 from muster.runtime._arguments import copied
 from muster.runtime._capacity import ActionEffects, check_plan
-from muster.runtime._saved_form import SavedForm, copy_of
+from muster.runtime._saved_form import SavedForm, copy_of, with_rebuilt_sets
 from muster.runtime._saved_steps import Attempt, StepLog
 from muster.runtime.actions import (
     Action,
@@ -334,6 +334,11 @@ def _as_pure(method: Callable[..., Any]) -> Callable[..., Any]:
     return decide
 
 
+def _inputs_of(action: Action, state: Any, params: Any) -> Any:
+    """Each attempt of a durable turn has to find its sets in the same order."""
+    return with_rebuilt_sets((state, params)) if action.durable else (state, params)
+
+
 def _as_effectful(method: Callable[..., Any], action: Action) -> Callable[..., Any]:
     @functools.cache
     def warn_once(attribute: str) -> None:
@@ -366,7 +371,7 @@ def _as_effectful(method: Callable[..., Any], action: Action) -> Callable[..., A
         entries = agent.own_entries.fork()
         effects = ActionEffects()
         # A retry gets the same `state`, and must not see what this try has done to it.
-        own_state = copy_of(state)
+        own_state, params = _inputs_of(action, copy_of(state), params)
         _begin(agent, own_state, replace(context, entries=entries), effects)
         turn = call(agent, params)
         if action.durable:

@@ -148,6 +148,7 @@ class Worker:
             self._parts.firewall.admit(message.members)
         elif isinstance(message, KeeperNotice):
             self._keepers.configure(message.settings)
+            self._parts.agents.cluster = message.settings.cluster
         self._report(message)
         self._delivered.set()
         self._delivered = trio.Event()

@@ -21,6 +21,7 @@ from muster_protocol.limits import BLOB_BYTES_MAX, CALL_BYTES_MAX
 DETACHED_BYTES_MIN: Final = 2**16
 """From this size on, MessagePack writes `_BINARY` and four bytes of length before the bytes."""
 
+_SCALARS: Final = frozenset((str, int, float, bool, bytes, type(None)))
 _BINARY: Final = b"\xc6"
 _MARKER: Final = msgspec.msgpack.Ext(77, b"\xc1muster.section\xc1")
 _MARKER_BYTES: Final = msgspec.msgpack.encode(_MARKER)
@@ -76,6 +77,9 @@ class Payload:
 def encoded(value: Any, name: str, *, around: int = 0, copy: bool = True) -> bytes | Payload:
     """Encode a value, as a payload if it fits no frame. Without `copy`, the payload shares the
     memory of the arrays, which then must not change. Errors: CannotEncode."""
+    if _SCALARS.issuperset(map(type, value.values() if type(value) is dict else (value,))):
+        head = values.encoded(value, name, around=around)  # most calls need no encoder of their own
+        return head if len(head) <= CALL_BYTES_MAX else Payload(head)
     detached: list[Any] = []
 
     def detach(part: Any) -> Any:

@@ -39,10 +39,12 @@ class LoadCode(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 class CheckAgent(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """Could this agent run here, with the state that is saved now? Of a class with keys, `agent` is
-    a shard, and the states of some of its agents are tried."""
+    a shard, and the states of some of its agents are tried. `is_replacement`: this host runs that
+    class with other code, which goes on after a refusal."""
 
     agent: AgentName
     version: UInt
+    is_replacement: bool = False
 
 
 class AgentChecked(msgspec.Struct, frozen=True, array_like=True, tag=3):

@@ -604,14 +604,16 @@ def restored(saved: SavedState, agent: Agent) -> Any:
     return state
 
 
-def check_planned(saved: SavedState, agent: Agent) -> None:
-    """Check that a new version of an agent can do all that is planned. Errors: UsageError."""
+def check_planned(saved: SavedState, agent: Agent, *, checks_names: bool = True) -> None:
+    """Check that a new version of an agent can do all that is planned. `checks_names`: also refuse
+    what only looks like a renamed parameter. Errors: UsageError."""
     unsupported: dict[str, str] = {}
     for planned in planned_in(agent.name, saved):
         name = planned.timer.action
         try:
             agent.action(name).validate(planned.timer.params, allow_unknown=True)
-            if not (planned.follows or planned.gives_up):  # results and signals may have more
+            # Results and signals may have more arguments.
+            if checks_names and not (planned.follows or planned.gives_up):
                 _check_names(agent.action(name), planned.timer.params)
         except UsageError as error:
             unsupported[planned.id] = f"{name} is planned, and this version cannot do it: {error}"

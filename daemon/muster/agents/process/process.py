@@ -177,15 +177,18 @@ class Process:
     async def _check_state(self, message: control.CheckAgent) -> None:
         """Errors: LocalError if this code cannot read the saved state, or that of the first agent
         of each shard. If this version of a class runs already, such an
-        agent only refuses its calls."""
+        agent only refuses its calls.
+
+        Sleeping agents keep the states of earlier code, so a version that was deployed long ago can
+        look new. A mere guess must not keep their class from every host."""
         if not call_plain(self._make_agent).keyed:
-            self._check_compatible(*await self._saved(message.agent))
+            self._check_compatible(*await self._saved(message.agent), checks_names=True)
             return
         name = instance_of(message.agent)[0]
         states = [await self._saved(f"{name}/{shard}/") for shard in range(SHARDS)]
         if all(saved is None or saved.code != self._code.identity for _, saved in states):
             for agent_name, saved in states:
-                self._check_compatible(agent_name, saved)
+                self._check_compatible(agent_name, saved, checks_names=message.is_replacement)
 
     async def _saved(self, name: str) -> tuple[str, SavedState | None]:
         """The saved state of this agent, or of the first one of a shard, with its name."""
@@ -194,7 +197,7 @@ class Process:
         saved = SAVED_STATES.decode(opened.value) if opened.value is not None else None
         return called_name(opened.full_name or name), saved
 
-    def _check_compatible(self, name: str, saved: SavedState | None) -> None:
+    def _check_compatible(self, name: str, saved: SavedState | None, *, checks_names: bool) -> None:
         agent = call_plain(self._make_agent)
         if saved is not None:
             agent.name = name
@@ -207,7 +210,7 @@ class Process:
                     f"migrate of {name}: {type(error).__name__}: {error}"
                 ) from error
             if saved.code != self._code.identity:
-                check_planned(saved, agent)
+                check_planned(saved, agent, checks_names=checks_names)
 
     # --- agents -------------------------------------------------------------------------------
 

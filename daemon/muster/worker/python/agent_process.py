@@ -200,10 +200,10 @@ class AgentProcess:
             self.culprit = culprit
         self.command.kill()
 
-    async def check(self, name: str, version: int) -> str:
-        """Why this process cannot run an agent; "" if it can."""
+    async def check(self, name: str, version: int, *, is_replacement: bool = False) -> str:
+        """Why this process cannot run an agent; "" if it can. The arguments: as in `CheckAgent`."""
         self._checks.pop((name, version), None)  # the reply to a check that was cancelled
-        self.send(control.CheckAgent(name, version))
+        self.send(control.CheckAgent(name, version, is_replacement))
         while (name, version) not in self._checks:
             if self.has_ended.is_set():
                 if self.why_killed:

@@ -13,6 +13,7 @@ its last agent. Only a trial process stays without one, while the leader has its
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import itertools
 import os
 import shutil
@@ -67,6 +68,8 @@ class AgentProcesses:
         self, commands: Commands, processes: Processes, clock: Clock, *, directory: Path
     ) -> None:
         """`directory`: for the code of agents. It is emptied."""
+        self.cluster = ""
+        """The id of the cluster, once the daemon has reported it."""
         self._commands = commands
         self._processes = processes
         self._clock = clock
@@ -130,11 +133,19 @@ class AgentProcesses:
         process.on_standby[name] = check.version
         reason = too_slow(task)
         with self._clock.move_on_after(load_within_s(task)):
-            reason = await process.check(held_name(task, name, "0"), check.version)
+            agent = held_name(task, name, "0")
+            is_replacement = self._runs_other_class(check)
+            reason = await process.check(agent, check.version, is_replacement=is_replacement)
         if reason:
             process.on_standby.pop(name, None)
             self._end_if_unused(process)
         return process, reason
+
+    def _runs_other_class(self, check: CheckProgram) -> bool:
+        """Whether this host has shards of the program with other code."""
+        runs = (each.run for process in self._all() for each in process.instances.values())
+        codes = (run.task.agent for run in runs if run.name == check.name)
+        return any(code and code.keyed and code != check.task.agent for code in codes)
 
     def of_earlier_versions(self, name: str, version: int) -> list[AgentProcess]:
         """The processes of this program's earlier versions in which no other program runs."""
@@ -241,6 +252,7 @@ class AgentProcesses:
         python = code.python or sys.executable
         if task.deps is not None:
             python = f"{command.environment['VIRTUAL_ENV']}/bin/python"
+        seed = _hash_seed(self.cluster)
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         memory = last_step.make_memory()
         pass_fds = theirs.fileno(), memory
@@ -249,7 +261,7 @@ class AgentProcesses:
                 replace(
                     command,
                     argv=(python, "-m", AGENT_PROCESS, *map(str, pass_fds)),
-                    environment={**command.environment, **secrets},
+                    environment={**seed, **command.environment, **secrets},
                     memory_bytes_max=task.memory_bytes_max,
                     cpus_max=task.cpus_max,
                     pass_fds=pass_fds,
@@ -326,3 +338,10 @@ def _usable(
 
 def _instance_key(name: str, task: Task, slot: str = "") -> bytes:
     return encode((name, slot, task))
+
+
+def _hash_seed(cluster: str) -> dict[str, str]:
+    """With one seed, a durable turn finds a set in the same order on each host. A public constant
+    would let any visitor send keys that collide, and 0 turns the randomization off."""
+    digest = hashlib.blake2b(cluster.encode(), digest_size=4, person=b"hash seed").digest()
+    return {"PYTHONHASHSEED": str(int.from_bytes(digest) or 1)} if cluster else {}

@@ -67,6 +67,7 @@ async def test_exactly_the_timers_that_were_not_cancelled_fire(autojump_clock, s
     assert Counter(state.rung) == Counter(tuple(each.values()) for each in expected)
 
 
+@pytest.mark.slow
 async def test_a_cancelled_timer_frees_its_place(autojump_clock):
     class Debounced(Alarm):
         @muster.action

@@ -92,6 +92,7 @@ async def deployed(long_calls, action, seconds):
     return took_s, max(waits)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("action", ["turn", "durable", "plain"])
 @pytest.mark.parametrize("long_action", ["turn", "durable"])
 async def test_other_keys_are_served_while_a_long_turn_finishes(
@@ -102,6 +103,7 @@ async def test_other_keys_are_served_while_a_long_turn_finishes(
     assert wait_s < 2
 
 
+@pytest.mark.slow
 async def test_plain_actions_are_served_until_the_end_of_the_grace_period(autojump_clock):
     took_s, wait_s = await deployed([("turn", {"seconds": 290})], "plain", 0)
     assert took_s > 280

@@ -3,6 +3,8 @@
 import asyncio
 import itertools
 
+import msgspec
+
 import muster
 from muster.runtime import _saved_steps
 from muster.testing import Cluster
@@ -104,3 +106,30 @@ async def test_a_retry_may_cancel_finished_siblings_of_a_refused_step(autojump_c
         return ["declined"]
 
     assert await outcome_of(body) == ["declined"]
+
+
+async def test_the_order_of_a_set_does_not_depend_on_its_past(autojump_clock):
+    """These numbers collide in a small set, so the first to be added comes first. A set that is
+    decoded on another host has not seen the additions of this one."""
+
+    class Book(msgspec.Struct):
+        readers: dict[str, set[int]] = {}
+
+    class Shop(muster.Agent):
+        state: Book
+
+        @muster.action
+        def add(self, numbers: list[int]) -> None:
+            self.state.readers["a"] = set(numbers)
+
+        @muster.action(durable=True)
+        async def go(self, more: frozenset[int]) -> list[int]:
+            return [*self.state.readers["a"], *more]
+
+    orders = []
+    async with Cluster(Shop) as cluster:
+        for numbers in itertools.permutations([0, 8, 16]):
+            await cluster.agent("shop").call("add", numbers=numbers)
+            orders.append(await cluster.agent("shop").call("go", more=numbers))
+    assert orders == [orders[0]] * 6
+    assert sorted(orders[0]) == [0, 0, 8, 8, 16, 16]

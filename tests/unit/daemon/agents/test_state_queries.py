@@ -45,6 +45,7 @@ async def keys(found):
     return [each.key for each in await found]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 async def test_a_query_finds_what_a_filter_finds_and_wakes_nobody(
     autojump_clock, monkeypatch, seed

@@ -83,6 +83,7 @@ def memory() -> Iterator[int]:
     os.close(descriptor)
 
 
+@pytest.mark.slow
 def test_a_process_whose_code_never_returns_ends_and_names_it(memory: int) -> None:
     command = [sys.executable, "-c", HANGS, str(memory)]
     assert subprocess.run(command, pass_fds=[memory], timeout=60).returncode == 1

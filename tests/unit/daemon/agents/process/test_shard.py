@@ -30,9 +30,11 @@ from muster_protocol.agents.link import (
     SaveState,
     StateSaved,
 )
+from muster_protocol.agents.planned import plan
 from muster_protocol.agents.process_control import CheckAgent, StartAgent
 from muster_protocol.agents.state import SAVED_STATES, SavedState
 from muster_protocol.base.wire.framing import encode
+from muster_protocol.errors import UsageError
 from muster_protocol.programs.agent_names import holder_of, shard_of
 from muster_protocol.programs.records import STATES, AgentCode
 from muster_protocol.store.commands import Get, List
@@ -298,6 +300,32 @@ async def test_a_new_version_is_tried_with_one_agent_of_each_shard(runs_already)
     with contextlib.nullcontext() if runs_already else refused:
         await process._check_state(CheckAgent("cart", 2))
     assert states == {}
+
+
+@pytest.mark.parametrize("is_replacement", [False, True])
+async def test_a_class_that_seems_to_rename_an_argument_is_refused_only_as_a_new_version(
+    is_replacement,
+):
+    """Release 0.6.0 has accepted this code, and its agents have slept since."""
+
+    class Reminder(muster.Agent):
+        keyed = True
+
+        @muster.action
+        def remind(self, channel: str = "mail") -> None: ...
+
+    async def ask(opening, name):
+        timer = plan(name, "remind", {"note": "x"}, 60.0, ()).saved()
+        saved = SavedState(1, "old", b"", (timer,))
+        return AgentOpened(name, opening.epoch, 1, encode(saved), full_name=f"{name}ben")
+
+    process = Process(None, None)
+    process._make_agent = Reminder
+    process._agents.ask = ask
+    process._code = AgentCode(module="cart", digest="new")
+    refused = pytest.raises(UsageError, match="drop its argument 'note'")
+    with refused if is_replacement else contextlib.nullcontext():
+        await process._check_state(CheckAgent("cart", 2, is_replacement))
 
 
 async def test_a_state_that_somebody_has_changed_ends_that_agent_alone(autojump_clock):

@@ -293,8 +293,8 @@ gpu = open(sys.argv[0] + ".gpu", "w")
 fcntl.flock(gpu, fcntl.LOCK_EX | fcntl.LOCK_NB)
 worker = socket.socket(fileno=int(sys.argv[3]))
 while order := worker.recv(9999):
-    if order[1] == 2:  # CheckAgent, which ends with the version, gets AgentChecked
-        worker.send(b"\x94\x03" + order[2:] + b"\xa0")
+    if order[1] == 2:  # CheckAgent, with the version before its last byte, gets AgentChecked
+        worker.send(b"\x94\x03" + order[2:-1] + b"\xa0")
 """
 
 
@@ -327,7 +327,7 @@ while order := worker.recv(9999):
         os.pwrite(int(sys.argv[4]), struct.pack("=Q", 7), 0)
         os._exit(3)
     if order[1] == 2:
-        worker.send(b"\x94\x03" + order[2:] + b"\xa0")
+        worker.send(b"\x94\x03" + order[2:-1] + b"\xa0")
 """
 
 
@@ -446,3 +446,23 @@ async def test_an_agent_that_a_limited_deploy_has_changed_is_not_imported_as_roo
     task = replace(run("").task, not_as_root=True)
     with pytest.raises(CannotStart, match="it would run as root"):
         await agents.check(CheckProgram("counter", 1, task))
+
+
+async def test_the_agents_of_a_cluster_hash_strings_alike(
+    agents: AgentProcesses, run: Callable[[str], RunInstance]
+) -> None:
+    """A durable turn that loops over a set goes on in another process after a failover."""
+    order = run("import os; print(os.environ['PYTHONHASHSEED'])")
+
+    async def seed(cluster: str, **variables: str) -> int:
+        agents.cluster = cluster
+        log: Any = Log()
+        instance = agents.start(
+            replace(order, task=replace(order.task, environment=variables)), log
+        )
+        await instance.wait()
+        agents.remove(instance)
+        return int(log.lines[0])
+
+    assert await seed("a" * 32) == await seed("a" * 32) != await seed("b" * 32)
+    assert await seed("a" * 32, PYTHONHASHSEED="7") == 7
