@@ -15,6 +15,7 @@ import collections
 import contextvars
 import functools
 import os
+import selectors
 import threading
 import weakref
 from collections.abc import Awaitable, Callable
@@ -30,6 +31,9 @@ if TYPE_CHECKING:
 ASYNCIO_THREADS: Final = min(32, (os.cpu_count() or 1) + 4)
 LIMITER_THREADS: Final = 40
 """The default limits of asyncio, and of anyio and trio."""
+
+BUSY_TURNS_MAX: Final = 1000
+"""A loop counts as idle after so many turns, because a task may poll with `asyncio.sleep(0)`."""
 
 
 class ThreadPool(Executor):
@@ -120,9 +124,22 @@ def _run_job(job: Future[None], function: Callable[..., Any], *args: Any) -> Any
         job.set_result(None)
 
 
-def new_event_loop() -> asyncio.AbstractEventLoop:
-    """An event loop that tracks `run_in_executor`, and thereby `asyncio.to_thread`."""
+def new_event_loop(when_idle: list[Callable[[], None]]) -> asyncio.AbstractEventLoop:
+    """An event loop that tracks `run_in_executor`, and thereby `asyncio.to_thread`. Before it
+    waits, it takes the functions out of `when_idle`, and calls them."""
     import asyncio
+
+    class Selector(selectors.DefaultSelector):
+        busy_turns = 0
+
+        def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+            if when_idle:
+                self.busy_turns += 1
+                if timeout != 0 or self.busy_turns > BUSY_TURNS_MAX:
+                    self.busy_turns = 0
+                    while when_idle:
+                        when_idle.pop()()
+            return super().select(timeout)
 
     class TrackingLoop(asyncio.SelectorEventLoop):
         has_own_default = False
@@ -148,7 +165,7 @@ def new_event_loop() -> asyncio.AbstractEventLoop:
             result.add_done_callback(lambda _: threads.stop_waiting(job))
             return result
 
-    return TrackingLoop()
+    return TrackingLoop(Selector())
 
 
 @functools.cache

@@ -11,6 +11,7 @@ blocks the loop of asyncio would stop all agents when it is cancelled.
 
 from __future__ import annotations
 
+import contextlib
 import contextvars
 import functools
 import logging
@@ -38,23 +39,42 @@ class _Run:
 
     def __init__(self) -> None:
         self.trio = trio.lowlevel.current_trio_token()
-        self.trio_calls = 0
-        """How many of its calls `in_trio` are in flight."""
+        self.trio_calls: set[trio.CancelScope] = set()
+        """The calls `in_trio` for which it may wait. A cancellation ends its wait for them."""
         self.raise_cancelled: Callable[[], Any] = lambda: None
         """Set if trio has cancelled it."""
-        self.is_unwinding = False
-        """It was cancelled, so it does not wait for the calls that it has made so far."""
+        self.is_cancelled = False
+        self._is_tested = CHANGED.get() is not None
+        self._unsettled = 0
 
     @property
     def is_working(self) -> bool:
         """It does not just wait for an agent."""
-        return self.is_unwinding or not self.trio_calls
+        return bool(self._unsettled) or not self.trio_calls
+
+    def work_until_idle(self) -> None:
+        """One of its tasks waits for trio, but another one may be ready. A virtual clock must not
+        jump before the loop has run those."""
+        if self._is_tested:
+            self._unsettled += 1
+            event_loop().call_soon_threadsafe(_WHEN_IDLE.append, self._report_idle)
+
+    def _report_idle(self) -> None:
+        """This runs in the loop's thread."""
+        with contextlib.suppress(trio.RunFinishedError):
+            self.trio.run_sync_soon(self._settle)
+
+    def _settle(self) -> None:
+        self._unsettled -= 1
 
 
 _RUN: Final[contextvars.ContextVar[_Run]] = contextvars.ContextVar("_RUN")
 """The action to which the present task of asyncio belongs."""
 
 _RUNNING: Final[dict[_Run, None]] = {}
+
+_WHEN_IDLE: Final[list[Callable[[], None]]] = []
+"""The loop calls each of these once, as soon as none of its tasks is ready."""
 
 
 def are_busy() -> bool:
@@ -70,7 +90,7 @@ def running(token: trio.lowlevel.TrioToken) -> list[_Run]:
 @functools.cache
 def event_loop() -> asyncio.AbstractEventLoop:
     """The loop of this process. Errors: RuntimeError if the host allows no more threads."""
-    loop = new_event_loop()
+    loop = new_event_loop(_WHEN_IDLE)
     threading.Thread(target=_run_loop, args=(loop,), name="muster-asyncio", daemon=True).start()
     return loop
 
@@ -175,7 +195,8 @@ async def run(function: Callable[..., Awaitable[T]], *args: Any) -> T:
 
     def cancel(raise_cancelled: Callable[[], Any]) -> trio.lowlevel.Abort:
         action_run.raise_cancelled = raise_cancelled
-        action_run.is_unwinding = True
+        action_run.is_cancelled = True
+        action_run.trio_calls.clear()
         action_run.trio.run_sync_soon(lambda: None)  # a virtual clock checks after each step
         loop.call_soon_threadsafe(lambda: tasks[0].cancel())
         return trio.lowlevel.Abort.FAILED  # `end` still comes
@@ -211,12 +232,14 @@ async def in_trio(function: Callable[..., Awaitable[T]], *args: Any, cleans_up: 
     ended: asyncio.Queue[outcome.Outcome[T]] = asyncio.Queue()
 
     async def work() -> None:
-        action_run.trio_calls += 1
-        action_run.is_unwinding &= not cleans_up
+        if cleans_up or not action_run.is_cancelled:
+            action_run.trio_calls.add(scope)
+        action_run.work_until_idle()
         with scope:
             done = await outcome.acapture(function, *args)
             loop.call_soon_threadsafe(ended.put_nowait, done)
-        action_run.trio_calls -= 1
+        action_run.trio_calls.discard(scope)
+        action_run.work_until_idle()
 
     action_run.trio.run_sync_soon(trio.lowlevel.spawn_system_task, work)
     try:

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import doctest
 import functools
+import time
 
 import msgspec
 import pytest
@@ -14,6 +15,7 @@ import trio
 import muster
 import muster.testing.cluster
 from muster.client.errors import BadRequest, NotFound
+from muster.runtime.asyncio_actions import in_trio
 from muster.testing import Cluster, simulate
 from muster_protocol.errors import UsageError
 
@@ -366,3 +368,61 @@ def test_an_async_action_that_loses_an_attribute_warns_once(caplog):
     assert simulate(scenario) == ["large"] * 3
     (message,) = caplog.messages
     assert message.startswith("action embed is async, so its change of self.model is lost")
+
+
+def test_the_clock_waits_for_a_task_of_an_action_whose_other_task_waits_in_trio():
+    class Busy(muster.Agent):
+        @muster.action
+        async def work(self) -> str:
+            waiting = asyncio.create_task(in_trio(trio.sleep_forever))
+            await in_trio(trio.sleep, 1)
+            time.sleep(0.02)  # noqa: ASYNC251 (work that keeps the loop busy)
+            waiting.cancel()
+            return "done"
+
+    async def scenario():
+        async with Cluster(Busy) as cluster:
+            return await cluster.agent("busy").call("work"), cluster.clock.now()
+
+    assert simulate(scenario) == ("done", 1)
+
+
+def test_the_clock_waits_for_a_cancelled_action_whose_earlier_call_never_ends():
+    clocks, ended_at = [], []
+
+    class Busy(muster.Agent):
+        @muster.action(timeout_s=1)
+        async def work(self) -> None:
+            waiting = asyncio.create_task(in_trio(trio.sleep_forever))
+            try:
+                await asyncio.shield(waiting)
+            finally:
+                await in_trio(trio.sleep, 0)
+                await asyncio.sleep(0.02)
+                ended_at.append(clocks[0].now())
+                waiting.cancel()
+
+    async def scenario():
+        async with Cluster(Busy) as cluster:
+            clocks.append(cluster.clock)
+            with pytest.raises(muster.MusterError):
+                await cluster.agent("busy").call("work")
+
+    simulate(scenario)
+    assert ended_at == [1]
+
+
+def test_a_task_that_polls_does_not_hold_the_clock():
+    class Busy(muster.Agent):
+        @muster.action
+        async def work(self) -> None:
+            waiting = asyncio.create_task(in_trio(trio.sleep, 1))
+            while not waiting.done():  # noqa: ASYNC110 (as some libraries do)
+                await asyncio.sleep(0)
+
+    async def scenario():
+        async with Cluster(Busy) as cluster:
+            await cluster.agent("busy").call("work")
+            return cluster.clock.now()
+
+    assert simulate(scenario) == 1
