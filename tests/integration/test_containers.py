@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import itertools
 import json
 import os
@@ -14,8 +15,10 @@ import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+import psutil
 import pytest
 
+from hostkit.cache import cached
 from hostkit.control_groups import delegated, remove
 from integration.test_worker import WAIT_TIMEOUT_S, Worker
 from muster.node.commands.local_cluster import wait_for
@@ -62,6 +65,22 @@ mount -t cgroup2 none /sys/fs/cgroup
 exec "$@"
 """
 """Podman looks for version 2 in its usual place, where test machines may have version 1."""
+
+UNPACK_CRUN = """
+apt-get -qq download crun libyajl2
+for package in *.deb; do dpkg -x "$package" .; done
+cat >crun <<'END'
+#!/bin/sh
+for word; do
+    [ "$last" != --bundle ] || sed -i 's/"resources":/"ignored":/' "$word/config.json"
+    last=$word
+done
+LD_LIBRARY_PATH=$(echo "${0%/*}"/usr/lib/*-linux-*) exec "${0%/*}/usr/bin/crun" "$@"
+END
+chmod +x crun
+"""
+"""If it were installed, Podman would prefer it in all other tests. Its containers get no limits,
+because its filter of devices needs more locked memory than test machines may allow."""
 
 POLITE = """
 trap 'echo quits; exit 5' QUIT
@@ -179,6 +198,66 @@ def test_a_container_has_the_surroundings_of_its_program(
         "[ended with exit code 5]",
     ]  # fmt: skip
     wait_for(lambda: not podman.known(), WAIT_TIMEOUT_S, "Podman forgets the container")
+
+
+@pytest.fixture(params=["runc", "crun"])
+def runtime(request: pytest.FixtureRequest, podman: Podman) -> None:
+    """crun is Debian's default. Unlike runc, it gives a command the worker's own pipes."""
+    if request.param == "crun":
+        if shutil.which("apt-get") is None:
+            pytest.skip("needs apt-get to download crun")
+        unpack = ["sh", "-ec", UNPACK_CRUN]
+        folder = cached("crun", unpack, lambda top: subprocess.run(unpack, cwd=top, check=True))
+        settings = Path(podman.archive).with_name("containers.conf")
+        settings.write_text(settings.read_text().replace('"runc"', f'"{folder}/crun"'))
+
+
+@pytest.mark.usefixtures("runtime")
+def test_a_health_check_may_leave_a_process_behind(worker: Worker, tmp_path: Path) -> None:
+    data = tmp_path / "data"
+    data.mkdir()
+    script = "sleep 777 & echo >>$MUSTER_DATA/checks"
+    health = Health(command=("sh", "-c", script), every_s=0.1, within_s=3, failures=1)
+    leader = worker.lead()
+    leader.order(run(7, "sleep 888", data=str(data), health=health))
+    leader.state(7, Phase.RUNNING)
+    for size in range(1, 13):  # the trials of the runtime are over by then
+        renew = leader.until(lambda _, size=size: (data / "checks").stat().st_size >= size)
+        assert "did not end" not in repr(renew)
+
+
+@pytest.mark.usefixtures("runtime")
+def test_a_health_check_does_not_wait_for_podman_and_ends_at_its_timeout(
+    worker: Worker, podman: Podman, tmp_path: Path
+) -> None:
+    data = tmp_path / "data"
+    data.mkdir()
+    data.chmod(0o777)
+    script = "cd $MUSTER_DATA; echo $A $(id -u) >>checks; test ! -e hang || sleep 999"
+    health = Health(command=("sh", "-c", script), every_s=0.2, within_s=3, failures=100)
+    more = {"environment": {"A": "x"}, "user": "1000", "health": health}
+    leader = worker.lead()
+    leader.order(run(7, "sleep 888", data=str(data), **more))
+    leader.state(7, Phase.RUNNING)
+
+    def await_checks() -> None:
+        size = (data / "checks").stat().st_size + 5 * len("x 1000\n")
+        leader.until(lambda _: (data / "checks").stat().st_size >= size)
+
+    await_checks()
+    with contextlib.ExitStack() as locks:  # as while Podman loads a large image
+        for path in Path(podman.archive).with_name("images").rglob("*.lock"):
+            fcntl.lockf(locks.enter_context(path.open("r+")), fcntl.LOCK_EX)
+        await_checks()
+    assert set((data / "checks").read_text().splitlines()) == {"x 1000"}
+
+    (data / "hang").touch()
+    leader.until(lambda renew: "sleep 999' did not end within 3 s" in repr(renew))
+    (data / "hang").unlink()
+    await_checks()
+    commands = [each.info["cmdline"] for each in psutil.process_iter(["cmdline"])]
+    assert ["sleep", "888"] in commands
+    assert ["sleep", "999"] not in commands
 
 
 @pytest.mark.parametrize(

@@ -13,6 +13,7 @@ import trio
 
 from integration.test_containers import CONTAINERS_CONF, STORAGE_CONF
 from muster.base.config.schema import WorkerSection
+from muster.base.world import TrioClock
 from muster.worker.containers import image_documents
 from muster.worker.containers.image_checks import check_of_oci_image
 from muster.worker.containers.image_lookups import ImageLookups
@@ -47,7 +48,7 @@ class Host:
         }.items():
             (directory / variable).write_text(text)
             environ[variable] = str(directory / variable)
-        self.podman = Podman(self, environ, used=directory / "used")
+        self.podman = Podman(self, environ, TrioClock(), used=directory / "used")
         self.reports, self.received = trio.open_memory_channel(10)
         self.lookups = ImageLookups(
             self.podman,
@@ -106,6 +107,30 @@ async def test_a_tag_that_only_the_host_has_runs_without_a_digest(host):
     host.registry.tags.clear()
     answer = await host.look_up("registry")
     assert (answer.error, answer.digest, len(answer.id)) == ("", "", 64)
+
+
+async def test_podman_is_asked_about_an_image_only_after_a_change(host, nursery):
+    host.registry.push("shop:latest", release=1, others=())
+    await host.podman.pull(host.image)
+    commands = []
+    host.before_command = commands.append
+    nursery.start_soon(host.podman.run)
+
+    async def remembered():
+        """The first answer that needs no command."""
+        while True:
+            commands.clear()
+            answer = await host.podman.inspect_image(host.image, "{{.Config.Env}}")
+            if not commands:
+                return answer
+
+    first = await remembered()
+    host.registry.push("shop:latest", release=2, others=())
+    await host.podman.pull(host.image)
+    assert await host.podman.inspect_image(host.image, "{{.Config.Env}}") != first
+    await remembered()
+    await host.podman.demand("rmi", host.image, what="remove it")
+    assert await host.podman.inspect_image(host.image, "{{.Config.Env}}") is None
 
 
 async def test_the_tag_behind_an_alias_is_put_back(host):

@@ -52,7 +52,7 @@ async def watch(
     and whether the program may keep running. If it may not, this ends.
 
     `has_disk_hung` probes the host's disk. A check that has failed because it hung does not
-    count: `podman exec` needs that disk even if the program does not, and so would a restart.
+    count: the check may need that disk even if the program does not, and so would a restart.
 
     `could_restart`: whether somebody would start the program again. If not, the checks go on, and
     it keeps running. Otherwise a check that needs the network would turn a short outage of the

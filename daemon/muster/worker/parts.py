@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Awaitable, Callable, Mapping
-from functools import partial
 from pathlib import Path
 
 import trio
@@ -94,9 +93,11 @@ class WorkerParts:
             self._addresses, self.firewall, clock=clock, logger=logger
         )
         self.commands = commands = _commands_of(config, environ, runtime)
-        agents = AgentProcesses(commands, processes, clock, directory=runtime / "agents")
+        self.agents = agents = AgentProcesses(
+            commands, processes, clock, directory=runtime / "agents"
+        )
         code = CodeRequests(clock, logger, self._request_stream)
-        self._podman = podman = Podman(processes, environ, used=runtime / PODMAN_USED.name)
+        self._podman = podman = Podman(processes, environ, clock, used=runtime / PODMAN_USED.name)
         self._podman_rules = PodmanRules(podman, self.firewall, clock=clock, logger=logger)
         networks = Networks(
             podman, self.firewall, hosts_files=runtime / "hosts", node=commands.node
@@ -139,7 +140,7 @@ class WorkerParts:
             fetches=Fetches(
                 commands,
                 processes,
-                PushedImages(podman, self.section, clock),
+                PushedImages(podman, self.section),
                 has_blob=code.has_blob,
                 socket=config.control.socket,
                 clock=clock,
@@ -194,13 +195,13 @@ class WorkerParts:
         )
 
     def _find_runner(self, check: CheckProgram) -> health.RunCommand | None:
-        """`run_beside` for an instance that only needs a new health check; None if there is
+        """`Runner.beside` for an instance that only needs a new health check; None if there is
         none."""
         if not check.alike_since:
             return None
         alike = (instance for instance in self._instances.values() if check.is_alike(instance.run))
         instance = next(alike, None)
-        return partial(self.drivers.runner.run_beside, instance) if instance is not None else None
+        return self.drivers.runner.beside(instance) if instance is not None else None
 
     def _new_exec_service(self) -> ExecService:
         return ExecService(

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from muster.base.world import Clock
 from muster.worker import health
+from muster.worker.containers.health_commands import HealthCommands
 from muster.worker.containers.options import container_name
 from muster.worker.containers.podman import Podman
 from muster.worker.containers.routed_ports import check_destination
@@ -110,7 +111,7 @@ class Runner(msgspec.Struct, eq=False):
                 log.note(reason)
             instance.report(HealthChecked(run.epoch, Plain(reason), may_go_on))
 
-        run_command = partial(self.run_beside, instance)
+        run_command = self.beside(instance)
         is_spared = False
 
         async def could_restart() -> bool:
@@ -172,16 +173,23 @@ class Runner(msgspec.Struct, eq=False):
                 while instance.lacks_container:
                     await self.clock.sleep(NETWORK_POLL_INTERVAL_S)
 
-    async def run_beside(
-        self, instance: OrderedInstance, argv: Sequence[str], timeout_s: float
-    ) -> tuple[int, str]:
-        """Run a short command beside an instance, or in its container. Errors: CannotStart."""
-        run = instance.run
-        if run.task.container is not None:
+    def beside(self, instance: OrderedInstance) -> health.RunCommand:
+        """A function that runs a short command beside an instance, or in its container."""
+        if instance.run.task.container is None:
+            return partial(self._run_on_host, instance)
+        commands = HealthCommands(self.podman, self.processes, container_of(instance))
+
+        async def run_inside(argv: Sequence[str], timeout_s: float) -> tuple[int, str]:
             if instance.lacks_container:
                 raise CannotStart("its container has not started yet")
-            command = self.podman.command("exec", container_of(instance), *argv)
-            return await self.processes.run_short(command, timeout_s=timeout_s)
+            return await commands.run(argv, timeout_s)
+
+        return run_inside
+
+    async def _run_on_host(
+        self, instance: OrderedInstance, argv: Sequence[str], timeout_s: float
+    ) -> tuple[int, str]:
+        run = instance.run
         command = with_variables(self.commands.make(run.name, run.task, argv), instance)
         with self.commands.with_token(command, run) as command:
             return await self.processes.run_short(command, timeout_s=timeout_s)

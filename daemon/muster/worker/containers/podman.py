@@ -20,6 +20,8 @@ from typing import Final
 
 import trio
 
+from muster.base.world import Clock
+from muster.worker.containers.image_cache import ImageCache
 from muster.worker.host.host_command import Accounts, ProcessSpec
 from muster.worker.host.processes import Processes
 from muster.worker.instances import NOT_STARTED, CannotStart
@@ -36,17 +38,21 @@ OUTPUT_BYTES_MAX: Final = 64 * 1024
 class Podman:
     """Podman on this host."""
 
-    def __init__(self, processes: Processes, environ: Mapping[str, str], *, used: Path) -> None:
+    def __init__(
+        self, processes: Processes, environ: Mapping[str, str], clock: Clock, *, used: Path
+    ) -> None:
         """`environ`: the worker's own. `used`: see `leftovers.PODMAN_USED`."""
         self._used = used
         self.environment = {**environ, "HOME": "/root"}  # logins to registries are there
         self._processes = processes
+        self._images = ImageCache(self.ask, clock)
         self._removing: dict[str, trio.Event] = {}
         self._pulls: dict[str, trio.Lock] = collections.defaultdict(trio.Lock)
 
     async def run(self) -> None:
         """Run the tasks of `nursery`, until cancelled."""
         async with trio.open_nursery() as self.nursery:
+            await self._images.find_index()
             await trio.sleep_forever()
 
     def why_not(self) -> str:
@@ -91,12 +97,17 @@ class Podman:
     async def inspect_image(self, image: str, template: str) -> str | None:
         """None if this host lacks the image. Errors: CannotStart if Podman fails otherwise, as on a
         full disk. Only `image exists` has an exit code that says which it is."""
-        code, output = await self.ask("image", "inspect", "--format", template, image)
+        code, output = await self._images.ask("image", "inspect", "--format", template, image)
         if code == NOT_STARTED:
             raise CannotStart(output)
         if code and (await self.ask("image", "exists", image))[0] != 1:
             raise CannotStart(f"cannot inspect {image}: {last_line(code, output)}")
         return None if code else output
+
+    async def has_image(self, image: str) -> bool:
+        """False also if Podman fails."""
+        code, _ = await self._images.ask("image", "exists", image)
+        return not code
 
     async def pull(self, image: str) -> None:
         """A second pull of an image waits, and then finds its layers. Errors: CannotStart."""

@@ -2,32 +2,24 @@
 
 from __future__ import annotations
 
-import math
 import os
 from collections.abc import Callable
-from typing import Final
 
 from muster.base.config.schema import WorkerSection
-from muster.base.world import Clock
 from muster.worker.containers.options import why_not_allowed
 from muster.worker.containers.podman import Podman
 from muster.worker.instances import CannotStart
 from muster_protocol.programs.images import architecture_of
 from muster_protocol.programs.records import Container
 
-CACHE_DURATION_S: Final = 2.0
-"""A group and each of its members ask for the same image, in a check and again at the start."""
-
 
 class PushedImages:
     """Finds and removes them by their tags."""
 
-    def __init__(self, podman: Podman, section: Callable[[], WorkerSection], clock: Clock) -> None:
+    def __init__(self, podman: Podman, section: Callable[[], WorkerSection]) -> None:
         self.environment = podman.environment
         self._podman = podman
         self._section = section
-        self._clock = clock
-        self._found_at: dict[str, float] = {}
 
     def admit(self, container: Container) -> None:
         """Errors: CannotStart if this host must not even load the container's image."""
@@ -40,14 +32,8 @@ class PushedImages:
 
     async def has(self, tag: str) -> bool:
         """False also if Podman fails. The attempt to load the image then reports why."""
-        if self._clock.now() - self._found_at.get(tag, -math.inf) > CACHE_DURATION_S:
-            code, _ = await self._podman.ask("image", "exists", tag)
-            if code:
-                return False
-            self._found_at[tag] = self._clock.now()
-        return True
+        return await self._podman.has_image(tag)
 
     async def remove(self, tag: str) -> None:
         """An image that has other names only loses this one. Errors: CannotStart."""
-        self._found_at.pop(tag, None)
         await self._podman.demand("rmi", "--ignore", "--no-prune", tag, what=f"remove {tag}")

@@ -2,8 +2,7 @@
 
 **Without a terminal,** its OCI runtime runs it, because `podman exec` loses output. With
 Podman 4.3, a slow reader misses the last bytes of a command that has not read all its input, and
-the exit code is 0 all the same. The command gets the `process` of the container's own OCI
-configuration, so it has the same user, variables, capabilities and security profiles.
+the exit code is 0 all the same.
 
 **With a terminal,** Podman runs it, because crun 1.8 does not pass a new window size on.
 """
@@ -11,22 +10,14 @@ configuration, so it has the same user, variables, capabilities and security pro
 from __future__ import annotations
 
 import contextlib
-import json
-import os
 import re
 from collections.abc import AsyncIterator
-from typing import Final
 
-import trio
-from msgspec.structs import replace
-
-from muster.base.linux import memfd_create
+from muster.worker.containers.oci_runtime import OciContainer
 from muster.worker.containers.podman import Podman
 from muster.worker.host.host_command import KILLED_FIRST, ProcessSpec
 from muster.worker.instances import CannotStart
 from muster_protocol.worker.exec import ExecWanted
-
-INSPECT: Final = "{{.State.Status}};{{.Id}};{{.OCIRuntime}};{{.OCIConfigPath}}"
 
 
 @contextlib.asynccontextmanager
@@ -43,32 +34,18 @@ async def in_container(
         options = ("--interactive", "--tty", "--detach-keys=", f"--env=TERM={request.term}", *user)
         yield podman.command("exec", *options, name, *words)
         return
-    output = await podman.demand(
-        "container", "inspect", "--format", INSPECT, name, what="find its container"
-    )
-    if (found := re.search(r"^running;(\w+);(.+?);(.+)$", output, re.MULTILINE)) is None:
-        raise CannotStart("its container is not running")
-    container_id, runtime, config = found.groups()
-    try:
-        process = json.loads(await trio.Path(config).read_bytes())["process"]
-    except (ValueError, KeyError) as error:
-        raise CannotStart(f"{config} is no OCI configuration") from error
-    process |= {"args": words, "terminal": False, "oomScoreAdj": KILLED_FIRST}
+    container = await OciContainer.find(podman, name)
+    process = container.process
+    changes: dict[str, object] = {"oomScoreAdj": KILLED_FIRST}
     if request.user:
-        process["user"] = await _look_up(podman, name, request.user)
+        changes["user"] = account = await _look_up(podman, name, request.user)
         # The runtime then sets that user's HOME.
-        process["env"] = [each for each in process.get("env", ()) if not each.startswith("HOME=")]
+        changes["env"] = [each for each in process.get("env", ()) if not each.startswith("HOME=")]
         bounding = process.get("capabilities", {}).get("bounding", [])
-        held = [] if process["user"]["uid"] else bounding
-        process["capabilities"] = {"bounding": bounding, "effective": held, "permitted": held}
-    with os.fdopen(memfd_create("process"), "w", encoding="utf-8") as file:
-        json.dump(process, file)
-        file.flush()
-        argv = (runtime, "exec", f"--process=/dev/fd/{file.fileno()}", container_id)
-        command = podman.command("exec")
-        environment = dict(command.environment)
-        environment.pop("NOTIFY_SOCKET", None)  # a runtime would pass the worker's socket on
-        yield replace(command, argv=argv, environment=environment, pass_fds=(file.fileno(),))
+        held = [] if account["uid"] else bounding
+        changes["capabilities"] = {"bounding": bounding, "effective": held, "permitted": held}
+    with container.running(words, **changes) as command:
+        yield command
 
 
 async def _look_up(podman: Podman, name: str, user: str) -> dict[str, object]:

@@ -249,30 +249,14 @@ class Processes:
         """Run a short command to its end. Returns its exit code, and the beginning of what it
         wrote. Errors: CannotStart, also if it does not end in time."""
         running = await self._start_in_thread(command)
-        timed_out = trio.Event()
-        status = None
         try:
-            async with running.output, trio.open_nursery() as nursery:
-                nursery.start_soon(self._end_after, running, timeout_s, timed_out)
+            with self._clock.move_on_after(timeout_s):  # a process in a container may hold the pipe
                 output = await _read(running.output, bytes_max)
-                status = await running.wait()
-                nursery.cancel_scope.cancel()
+                return (await running.wait()).code, output
         finally:
-            if status is None:  # the caller was cancelled
-                running.kill()
-                with trio.CancelScope(shield=True):
-                    await running.wait()
-        if timed_out.is_set():
-            text = shlex.join(command.argv).removeprefix("/bin/sh -c ")
-            raise CommandTimedOut(f"{text} did not end within {timeout_s:g} s")
-        return status.code, output
-
-    async def _end_after(
-        self, running: RunningCommand, timeout_s: float, timed_out: trio.Event
-    ) -> None:
-        await self._clock.sleep(timeout_s)
-        timed_out.set()
-        running.kill()
+            await running.end()
+        text = shlex.join(command.argv).removeprefix("/bin/sh -c ")
+        raise CommandTimedOut(f"{text} did not end within {timeout_s:g} s")
 
 
 class _CgroupTree:

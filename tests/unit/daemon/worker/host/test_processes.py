@@ -145,6 +145,7 @@ async def test_a_crash_is_not_blamed_on_the_processes_that_it_leaves(processes, 
     await running.output.aclose()
 
 
+@pytest.mark.slow
 async def test_a_command_that_goes_into_the_background_is_ended_with_a_hint(
     processes: Processes, shell: Shell
 ) -> None:
@@ -206,6 +207,7 @@ async def test_a_request_to_stop_reaches_a_command_that_has_left_its_group(
     await running.output.aclose()
 
 
+@pytest.mark.slow
 async def test_what_has_left_the_group_ends_with_its_command(
     cgroups: Cgroups, shell: Shell, elsewhere: Path
 ) -> None:
@@ -337,6 +339,7 @@ trio.run(main)
 """
 
 
+@pytest.mark.slow
 def test_nothing_survives_a_worker_that_is_killed(tmp_path: Path) -> None:
     """Without systemd, too, and if all of them are stopped. The lock is free when the last process
     is gone."""
