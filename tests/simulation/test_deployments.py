@@ -384,7 +384,10 @@ def test_a_restore_brings_back_the_good_version(monkeypatch, options, replicas, 
     outcome = site.restore(backup)
     assert (outcome.code, "version 1 comes back" in outcome.stderr) == (0, True)
     assert site.hosts.starts[-1] == (1, {1} if options else set())
-    assert "is restored already" in site.muster("restore", "backup").stderr
+    again = site.muster("restore", "backup")
+    assert (again.code, "is restored already" in again.stderr) == (0, True)
+    assert "later data were kept" in again.stderr
+    assert "to go back to the backup" in again.stderr
 
 
 @pytest.mark.parametrize("options", [(), VOLUME])

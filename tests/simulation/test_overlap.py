@@ -28,6 +28,7 @@ def test_a_release_migrates_switches_and_then_replaces_the_worker(make_site):
     assert site.epoch() == epoch
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("member", "behaviour"),
     [("migrate", "crashes 1"), ("migrate", "hangs 0"), ("app", "crashes 1"), ("app", "hangs 0")],
@@ -44,6 +45,7 @@ def test_a_failure_before_the_switch_changes_nothing(make_site, member, behaviou
     assert all(line.endswith(" 2") for line in ledger)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("head", "last"), [(ROLLBACK, 1), ("", 2)])
 def test_a_failure_after_the_switch_follows_on_failure_and_keeps_the_data(make_site, head, last):
     site = make_site(VOLUME + head)
@@ -78,6 +80,7 @@ def test_a_scheduled_run_has_the_old_code_until_the_switch(make_site):
     assert runs == ["start nightly 1", "start nightly 2"]
 
 
+@pytest.mark.slow
 def test_a_second_release_waits_for_the_migration_and_for_open_requests(make_site):
     site = make_site()
     site.hosts.drain_s = 45.0  # longer than the deadline
@@ -93,6 +96,7 @@ def test_a_second_release_waits_for_the_migration_and_for_open_requests(make_sit
     assert ledger.index("end app 1") < ledger.index("start migrate 4")
 
 
+@pytest.mark.slow
 def test_two_members_switch_together_or_not_at_all(make_site):
     slow = 'command = "x {tag} good 9"\nhealth = "127.0.0.1:80"\nstart-first = true'
     site = make_site(VOLUME, template=FILE.replace('command = "x 0 good 0"', slow))
@@ -101,6 +105,7 @@ def test_two_members_switch_together_or_not_at_all(make_site):
     assert site.observe()[0] == ["1", "3"]
 
 
+@pytest.mark.slow
 def test_replicas_switch_one_after_the_other_and_migrate_once(make_site):
     site = make_site("replicas = 3")
     assert site.apply(2, app="crashes 1").code == 1

@@ -30,6 +30,7 @@ def test_the_plan_suggests_start_first_which_costs_one_pause(make_site):
     assert site.observe()[0] == ["1", None, "2", "3"]
 
 
+@pytest.mark.slow
 def test_the_plan_promises_a_snapshot_only_if_one_is_kept(make_site):
     site = make_site(VOLUME)
     site.settings["db"] = "0 good 1"
@@ -41,6 +42,7 @@ def test_the_plan_promises_a_snapshot_only_if_one_is_kept(make_site):
     assert ("would roll the data back" in done.out) == ("return to the snapshot" in done.stderr)
 
 
+@pytest.mark.slow
 def test_the_plan_compares_with_the_version_that_runs(make_site):
     site = make_site()
     site.settings["db"] = "0 good 1"
@@ -56,6 +58,7 @@ def test_the_plan_promises_no_old_version_if_none_has_served(make_site):
     assert "visitors notice" not in site.plan(3)
 
 
+@pytest.mark.slow
 def test_a_version_that_is_no_longer_refused_fails_with_its_new_reason(make_site):
     site = make_site()
     assert site.muster("rm", "web").code == 0
@@ -66,6 +69,7 @@ def test_a_version_that_is_no_longer_refused_fails_with_its_new_reason(make_site
     assert (done.code, "an image is missing" in done.stderr) == (1, False), done
 
 
+@pytest.mark.slow
 def test_the_restart_of_a_member_overlaps(make_site):
     site = make_site(VOLUME + ROLLBACK)
     assert site.muster("restart", "web/app").code == 0
@@ -79,6 +83,7 @@ def test_the_restart_of_a_single_container_overlaps(make_site):
     assert site.observe() == (["1"], ["start app 1", "end app 1"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("app", ["good 6", "crashes 6"])
 @pytest.mark.parametrize("step", ["start migrate 2", "start app 2"])
 @pytest.mark.parametrize("command", ["move", "stop", "restart", "member", "rollback"])
@@ -125,6 +130,7 @@ def test_a_drain_waits_for_a_migration_that_has_only_just_started(make_site):
     assert "cut migrate 2" not in site.observe()[1]
 
 
+@pytest.mark.slow
 def test_a_drain_during_a_bad_release_does_not_start_it_alone(make_site):
     site = make_site()
     site.begin(2, "start app 2", app="hangs 0")
@@ -135,6 +141,7 @@ def test_a_drain_during_a_bad_release_does_not_start_it_alone(make_site):
     assert (answers[-1], "start app 2" in ledger) == ("1", False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("head", ["", VOLUME])
 @pytest.mark.parametrize("commands", ["restart", "stop start"])
 def test_a_restart_during_a_bad_release_ends_with_the_good_version(make_site, head, commands):
@@ -146,6 +153,7 @@ def test_a_restart_during_a_bad_release_ends_with_the_good_version(make_site, he
     assert site.hosts.answers[-1] == "1"
 
 
+@pytest.mark.slow
 def test_the_plan_does_not_name_a_member_that_has_restarted_already(make_site):
     site = make_site(first="false")
     site.make_worker_crash()
@@ -155,6 +163,7 @@ def test_the_plan_does_not_name_a_member_that_has_restarted_already(make_site):
     assert "db" not in plan, plan
 
 
+@pytest.mark.slow
 def test_a_restart_of_a_gated_container_keeps_its_snapshot(make_site):
     site = make_site(VOLUME + ROLLBACK, template=SINGLE)
     site.run(30.0)
@@ -181,6 +190,7 @@ def test_a_mistyped_label_is_named_although_the_program_has_crashed(make_site):
     assert (done.code, "typo" in done.stderr) == (1, True), done
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("head", ["", "replicas = 2"])
 @pytest.mark.parametrize("event", ["leader", "reboot", "stop", "nothing"])
 def test_a_drain_that_waits_for_a_switch_ends(make_site, head, event):
@@ -208,6 +218,7 @@ def test_a_drain_that_waits_for_a_switch_ends(make_site, head, event):
     assert event in ("stop", "reboot") or "start app 2" not in hosts.ledger
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", ["true", "false"])
 def test_the_command_waits_for_a_worker_that_finishes_a_long_job(make_site, first):
     patient = FILE.replace('name = "worker"', 'name = "worker"\nstop-after = "10m"')

@@ -30,6 +30,7 @@ def test_after_a_rollback_the_old_migration_cannot_block_a_failover(make_site):
     assert "may be older than the data" in site.muster("restart", "web/migrate").stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first_worker", ["good 0", "crashes 1"])
 def test_a_bad_release_returns_to_the_version_that_serves_even_without_a_verdict(
     make_site, first_worker
@@ -42,6 +43,7 @@ def test_a_bad_release_returns_to_the_version_that_serves_even_without_a_verdict
     assert site.observe()[0] == ["1", "2"]
 
 
+@pytest.mark.slow
 def test_a_hung_migration_ends_although_no_version_has_passed_with_these_data(make_site):
     site = make_site(VOLUME)
     site.settings["db"] = "0 good 1"
@@ -54,6 +56,7 @@ def test_a_hung_migration_ends_although_no_version_has_passed_with_these_data(ma
     assert site.ask("programs.history", name="web").previous == 1
 
 
+@pytest.mark.slow
 def test_a_rollback_does_not_wait_for_the_open_requests_of_the_good_version(make_site):
     site = make_site(VOLUME)
     site.hosts.drain_s = 55.0
@@ -76,6 +79,7 @@ def test_a_migration_with_a_new_secret_runs_after_a_rollback(make_site, tmp_path
     assert "start migrate 1" in site.observe()[1]
 
 
+@pytest.mark.slow
 def test_a_dead_host_does_not_send_a_bad_release_back_two_versions(make_site):
     site = make_site("replicas = 3")
     hosts = site.hosts
@@ -90,6 +94,7 @@ def test_a_dead_host_does_not_send_a_bad_release_back_two_versions(make_site):
     assert site.observe()[0] == ["2"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("head", ["", ROLLBACK])
 def test_a_rollback_that_fails_returns_to_the_version_that_serves(make_site, head):
     site = make_site(VOLUME + head)
@@ -107,6 +112,7 @@ def test_a_rollback_that_fails_returns_to_the_version_that_serves(make_site, hea
     assert site.hosts.answers[-1] == "2"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("target", ["web/migrate", "web/app", "web"])
 def test_a_version_that_serves_after_a_failed_trial_can_restart(make_site, target):
     site = make_site(VOLUME)
@@ -139,6 +145,7 @@ def test_a_name_stays_claimed_while_its_version_may_return(make_site, tmp_path):
     assert (done.code, "a.test" in done.stderr) == (2, True), done
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_switched", [False, True])
 def test_a_backup_from_the_middle_of_a_release_starts(make_site, is_switched):
     site = make_site(VOLUME)
@@ -158,6 +165,7 @@ def declared(site):
     return site.hosts.stored().programs["web"].record
 
 
+@pytest.mark.slow
 def test_a_bad_release_does_not_return_to_a_label_that_no_host_has(make_site):
     site = make_site()
     site.settings["head"] = 'label = "disk=typo"'
@@ -183,6 +191,7 @@ def test_a_restart_does_not_cancel_the_rollback_of_a_failing_version(make_site):
     site.assert_only(1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("head", ["", ROLLBACK])
 def test_a_fix_that_fails_does_not_bring_back_a_version_that_is_down(make_site, head):
     site = make_site(head)
@@ -194,6 +203,7 @@ def test_a_fix_that_fails_does_not_bring_back_a_version_that_is_down(make_site, 
     site.assert_only(1)
 
 
+@pytest.mark.slow
 def test_a_bad_release_does_not_return_to_a_version_that_a_rollback_is_leaving(make_site):
     site = make_site(ROLLBACK)
     site.begin(2, "start worker 2", worker="crashes 1")
@@ -210,6 +220,7 @@ def test_a_failed_migration_counts_in_a_release_with_a_new_volume(make_site):
     assert site.apply(1).code == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("was_rolled_back", [False, True])
 def test_a_failed_migration_counts_in_a_release_with_a_new_artifact(
     make_site, tmp_path, monkeypatch, was_rolled_back
@@ -233,6 +244,7 @@ def test_a_failed_migration_counts_in_a_release_with_a_new_artifact(
     assert site.apply(1).code == 1
 
 
+@pytest.mark.slow
 def test_the_history_keeps_the_last_healthy_version(make_site):
     site = make_site()
     for tag in range(2, 8):
@@ -240,6 +252,7 @@ def test_the_history_keeps_the_last_healthy_version(make_site):
     assert site.ask("programs.history", name="web").previous == 1
 
 
+@pytest.mark.slow
 def test_a_return_reaches_the_failed_candidate_although_a_worker_is_ill(make_site):
     site = make_site("replicas = 1")
     site.settings["head"] = "replicas = 3"
@@ -249,6 +262,7 @@ def test_a_return_reaches_the_failed_candidate_although_a_worker_is_ill(make_sit
     assert "app 3" not in site.hosts.containers()
 
 
+@pytest.mark.slow
 def test_a_hung_migration_ends_although_another_replica_has_an_ill_worker(make_site):
     site = make_site("replicas = 1")
     site.settings["head"] = "replicas = 3"
@@ -260,6 +274,7 @@ def test_a_hung_migration_ends_although_another_replica_has_an_ill_worker(make_s
     assert "migrate 3" not in site.hosts.containers()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("head", ["", VOLUME, VOLUME + ROLLBACK])
 @pytest.mark.parametrize("member", ["worker", "db"])
 def test_a_bad_release_is_rolled_back_after_a_restart_that_did_not_help(make_site, head, member):
@@ -278,6 +293,7 @@ def test_a_bad_release_is_rolled_back_after_a_restart_that_did_not_help(make_sit
     assert (answers, number, site.hosts.answers[-1]) == (["1"], 1, "1")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "template", [SINGLE, FILE.replace('restart = "alone"\nstop', "stop")], ids=["single", "group"]
 )
@@ -295,6 +311,7 @@ def test_a_fix_that_fails_does_not_bring_back_a_version_whose_group_has_ended(
     assert (done.code, site.hosts.answers[-1]) == (1, "1")
 
 
+@pytest.mark.slow
 def test_a_failed_restart_does_not_cost_the_target_of_a_rollback(make_site):
     site = make_site(template=SINGLE)
     assert site.apply(2).code == 0
@@ -309,6 +326,7 @@ def test_a_failed_restart_does_not_cost_the_target_of_a_rollback(make_site):
     assert site.hosts.answers[-1] == "2", done
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("head", ["", VOLUME, "replicas = 3"])
 @pytest.mark.parametrize("bad", [{"app": "hangs 0"}, {"migrate": "crashes 10"}])
 def test_a_backup_from_a_bad_release_restores_the_good_version(make_site, head, bad):

@@ -32,6 +32,7 @@ from muster_protocol.scheduler.changes import ClusterSignal, PlannedChange
 from muster_protocol.scheduler.constraints import KeptSnapshot, constraints_of
 from muster_protocol.scheduler.databases import why_not_start
 from muster_protocol.scheduler.decision import Decision
+from muster_protocol.scheduler.drain_order import DrainOrder
 from muster_protocol.scheduler.gpu_queue import GpuQueue
 from muster_protocol.scheduler.gpus import is_busy
 from muster_protocol.scheduler.kinds import kind_of
@@ -80,6 +81,7 @@ class Plan:
             for slot in decision.slots(name, program)
         }
         self._gpus = GpuQueue(decision, self._wanted)
+        self._drain_order = DrainOrder(decision)
 
     def make(self) -> None:
         """Fill the decision."""
@@ -155,6 +157,8 @@ class Plan:
             self._end(instance, entry, None)  # its worker is unresponsive, or has left
         elif state is not None and state.phase is Phase.ENDED:
             self._end(instance, entry, state)
+        elif instance not in self._wanted and (note := self._drain_order.why_stays(instance)):
+            self._decision.notes[instance] = note
         elif (
             instance not in self._wanted
             or self._stored.is_evicted(entry)
@@ -294,6 +298,7 @@ class Plan:
             reason = why_run_goes_first(decision, instance)
             reason = reason or why_release_goes_first(decision, instance)
             reason = reason or why_migration_goes_first(decision, instance)
+            reason = reason or self._drain_order.why_front_goes_first(instance)
         if reason:
             decision.notes[instance] = reason
         return not reason

@@ -20,6 +20,7 @@ from muster_protocol.programs.records import (
     SESSIONS,
     Allocation,
     DataRules,
+    NewestReplica,
     Program,
     StoredRecord,
     Task,
@@ -31,6 +32,7 @@ from muster_protocol.scheduler.checks import EXPLAIN_CHECK_S
 from muster_protocol.scheduler.director import Director
 from muster_protocol.scheduler.overview import OverviewRequest
 from muster_protocol.scheduler.stored import StoredPrograms
+from muster_protocol.scheduler.trials import Trials
 from muster_protocol.scheduler.withdrawals import WITHDRAWAL_S
 from muster_protocol.scheduler.worker_sessions import LATE_RENEWAL_S
 from muster_protocol.store.commands import Delete
@@ -304,3 +306,24 @@ def test_an_explanation_does_not_change_what_others_see_of_a_volume() -> None:
 
     assert "no host has files" in reason("wiki")
     assert reason("") == ""
+
+
+def test_the_check_of_a_new_volume_names_the_volumes_that_were_used() -> None:
+    """Only a host sees that a link leads to the directory of a stopped program."""
+    programs = {
+        name: StoredRecord(3, Program(task=Task(command=("a",), data=f"/{name}"), data=DataRules()))
+        for name in ("wiki", "alias")
+    }
+    stored = replace(STORED, programs=programs, data={"wiki": StoredRecord(4, NewestReplica())})
+
+    def others(worker_version: int) -> dict[str, object]:
+        director = Director(now=0.0, trials=Trials(lambda: 8))
+        renew = WorkerRenewal(1, SESSION, False, HostFacts(boot="b"), HostLoad())
+        renew = replace(renew, version=worker_version, data=())
+        director.worker_sessions.receive(NODE, renew, 0.0)
+        director.decide(stored, {NODE: "n1"}, now=5.0, wall=0.0)
+        orders = director.answer(renew, stored, now=5.0).orders
+        return {x.name: x.other_volumes for x in orders if isinstance(x, CheckProgram)}
+
+    assert others(8) == {"wiki": {}, "alias": {"wiki": ("/wiki",)}}
+    assert others(7) == {"wiki": {}, "alias": {}}
