@@ -144,7 +144,7 @@ import socket, subprocess, time, types, trio, trio.testing
 from muster.base.world import TrioClock
 from muster.worker.host import addresses, held_addresses
 from muster.worker.instances import OrderedInstance
-from muster_protocol.programs.exchange import RunInstance, Task
+from muster_protocol.programs.exchange import HealthChecked, RunInstance, Task
 
 def plug(state):
     subprocess.run(["ip", "link", "set", "eth1", state], check=True)
@@ -158,7 +158,8 @@ async def main():
     )
     held._hold = lambda address: held._addresses.hold(address, boot_time + 600)
     held._addresses.watch_conflicts = lambda *_: trio.sleep_forever()
-    instance = OrderedInstance(RunInstance("web", "0", 7, 1, Task(address="{ADDRESS}")), print)
+    run = RunInstance("web", "0", 7, 1, Task(address="{ADDRESS}"))
+    instance = OrderedInstance(run, lambda event: print(event.why or "works", event.may_go_on))
     has_leader = True
 
     async def reaches_leader():
@@ -174,6 +175,9 @@ async def main():
             plug(state)
             print(state, has_leader)
             await trio.sleep(seconds)
+        instance.report(HealthChecked(7, "", may_go_on=True))
+        plug("up")
+        await trio.sleep(5)
         nursery.cancel_scope.cancel()
 
 boot_time = time.clock_gettime(time.CLOCK_BOOTTIME)
@@ -181,10 +185,12 @@ trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 """
 
 
-def test_a_program_fails_if_its_address_has_no_link_while_the_leader_is_in_reach() -> None:
-    """The clients' cable is pulled, and the cluster has another one. A flap does not count."""
+def test_a_program_reports_that_its_address_has_no_link_while_the_leader_is_in_reach() -> None:
+    """The clients' cable is pulled, and the cluster has another one. A flap does not count, and
+    a health check that succeeds does not hide it."""
     command = ["unshare", "--net", "sh", "-ec", NETWORK, "sh", sys.executable, "-c", LOST_LINK]
     assert subprocess.check_output(command, text=True).splitlines() == [
         *("up True", "down True", "up True", "down False", "down True"),
-        f"the network interface with its address {ADDRESS} has no link False",
+        *[f"the network interface with its address {ADDRESS} has no link True"] * 2,
+        "works True",
     ]

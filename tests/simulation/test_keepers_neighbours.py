@@ -6,12 +6,16 @@ import pytest
 import trio
 from msgspec.structs import replace
 
+from muster.worker.host.held_addresses import LINK_TIMEOUT_S
 from muster_protocol.errors import Refused
-from muster_protocol.programs.records import Program
+from muster_protocol.programs.exchange import HealthChecked
+from muster_protocol.programs.reasons import Code
+from muster_protocol.programs.records import DataRules, Program
+from muster_protocol.programs.wording import say
 from muster_protocol.scheduler.overview import Overview
 from muster_protocol.scheduler.problems import problems_of_programs
 from testkit.control import ask
-from testkit.kept_site import TASK, KeptSite, kept_site, seeded
+from testkit.kept_site import TASK, VOLUME_TASK, KeptSite, kept_site, seeded
 from testkit.node_cluster import SimNode
 
 pytestmark = pytest.mark.slow
@@ -119,6 +123,26 @@ async def test_a_host_leaves_only_after_its_volumes() -> None:
         await ask(site.followers[1], "leave")
 
 
+@pytest.mark.parametrize("has_other_host", [False, True])
+@seeded
+async def test_a_service_without_a_link_stops_only_for_another_host(has_other_host: bool) -> None:
+    """If the clients' switch reboots, no host has a link, and a stop would only add downtime."""
+    async with kept_site() as site:
+        sim = site.followers[0]
+        before = site.epochs()
+        await site.run("web", sim, replace(TASK, address="10.0.0.80/24"))
+        await trio.sleep(5.0)
+        (epoch,) = site.epochs() - before
+        host = site.workers.host(sim)
+        lost = HealthChecked(epoch, say(Code.NO_LINK, detail="10.0.0.80/24"), may_go_on=True)
+        site.workers._why_not = lambda x, _: "" if has_other_host and x is not host else "no link"
+        await trio.sleep(LINK_TIMEOUT_S)
+        site.workers._deliver(host, host.machine, lost)
+        await trio.sleep(40.0)
+        (runs_on,) = site.on("web")
+        assert (runs_on is not sim, epoch not in site.epochs()) == (has_other_host,) * 2
+
+
 @seeded
 async def test_a_host_with_a_long_failover_time_leaves_only_without_programs() -> None:
     async with kept_site("90s") as site:
@@ -128,3 +152,16 @@ async def test_a_host_with_a_long_failover_time_leaves_only_without_programs() -
         await ask(sim, "programs.remove", name=sim.name)
         await site.cluster.until(lambda: not sim.components.hosting.states)
         await ask(sim, "leave")
+
+
+@pytest.mark.parametrize("replicas", [0, 1])
+@seeded
+async def test_a_host_without_its_worker_keeps_the_only_newest_volume(replicas: int) -> None:
+    """The operator stops the worker before `muster leave`, or it has crashed."""
+    async with kept_site() as site:
+        sim = site.followers[0]
+        await site.run("wiki", sim, VOLUME_TASK, data=DataRules(copies=replicas), on=(sim.name,))
+        site.workers.end_worker(site.workers.host(sim))
+        await trio.sleep(30.0)
+        with pytest.raises(Refused, match="newest data of wiki"):
+            await ask(sim, "leave")

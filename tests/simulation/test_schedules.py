@@ -41,6 +41,7 @@ def run_until(daemon, wall):
     daemon.run(wall - daemon.cluster.heap.now)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_orderly", [False, True])
 @pytest.mark.parametrize("away", [1, pytest.param(3, marks=pytest.mark.slow)])
 async def test_the_runs_that_a_host_has_missed_are_reported(monkeypatch, away, is_orderly):

@@ -133,7 +133,9 @@ class OrderedInstance:
     ) -> None:
         """`report` gets its health, and the news that all its processes were killed."""
         self.run = run
-        self.report = report
+        self._report = report
+        self._health = HealthChecked(run.epoch, Plain("it is starting"), may_go_on=True)
+        self._link_problem: Reason = ""
         self.running: RunningInstance | None = None
         self.checking = trio.CancelScope()
         """Cancelled when its health check changes."""
@@ -169,6 +171,19 @@ class OrderedInstance:
         """Whether Podman runs, but has not created the container yet."""
         source = self.running.source if self.running and self.run.task.container else None
         return isinstance(source, Path) and not any(source.glob(PAYLOAD))
+
+    def report(self, event: HealthChecked | Killed) -> None:
+        """Pass on its health or its kill. A lost link comes before any result that lets it run."""
+        if isinstance(event, HealthChecked) and event.may_go_on:
+            self._health = event
+            event = replace(event, why=self._link_problem or event.why)
+        self._report(event)
+
+    def report_link(self, problem: Reason) -> None:
+        """Say why clients cannot reach its address; "" if they can."""
+        if problem != self._link_problem:
+            self._link_problem = problem
+            self.report(replace(self._health, epoch=self.run.epoch))
 
     def started(self, running: RunningInstance) -> None:
         self.running = running

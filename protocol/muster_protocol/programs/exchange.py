@@ -504,6 +504,8 @@ class CheckProgram(msgspec.Struct, frozen=True, array_like=True, tag="check"):
     only_build: bool = False
     """Only fetch its blobs and build its environment. The reply does not say whether it can run."""
     rules: DataRules | None = None
+    other_volumes: dict[str, tuple[str, ...]] = {}
+    """Before the first start with a volume: the directories of the programs that have run."""
 
     @property
     def needs_token(self) -> bool:

@@ -79,6 +79,7 @@ class Code(enum.StrEnum):
     LOST_CHANGE = "lost-change"
     PARKED_TURNS = "parked-turns"
     BLOCKED = "blocked"
+    NO_LINK = "no-link"
     # Why an instance has ended, or moves.
     HOST_LOST = "host-lost"
     RESULT_UNKNOWN = "result-unknown"
@@ -86,6 +87,7 @@ class Code(enum.StrEnum):
     SESSION_CLOSED = "session-closed"
     EVICTED = "evicted"
     TIME_LIMIT = "time-limit"
+    UNIT_RETRIES = "unit-retries"
     LOAD_FAILED = "load-failed"
     LOAD_CRASHED = "load-crashed"
     MOVED_BY_OPERATOR = "moved-by-operator"

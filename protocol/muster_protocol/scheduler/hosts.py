@@ -388,8 +388,15 @@ class Hosts:
         host = self._candidate(NodeId(node), name, program)
         if reason := excluded(program, host):
             return reason
+        if program.task.address and (reason := self._lost_link(NodeId(node), name)):
+            return reason
         must_leave = is_address(program.task) or self.disk_error(node, name)
         return (host.fit or "") if must_leave else ""
+
+    def _lost_link(self, node: NodeId, name: str) -> Reason:
+        states = self._by_node[node][1].states.values()
+        problems = (state.problem_reason for state in states if state.name == name)
+        return next((each for each in problems if code_of(each) is Code.NO_LINK), "")
 
     def disk_error(self, node: str, name: str) -> str:
         """Why the disk with this program's volume has failed on this host; "" if it has not."""

@@ -6,7 +6,8 @@
 **Failures.** A service that ends by itself starts again with exponential backoff. After
 `FAILURES_PER_HOST` failures it moves to another host once, and after `FAILURES_MAX` it waits for an
 operator. Without that limit, a program that eats all memory would visit every host. One that only
-its health check ends, after a minute or more, goes on: what it needs may come back.
+its health check ends, after a minute or more, goes on: what it needs may come back. So does a unit
+whose own `Restart=` would have gone on.
 
 These are the transitions that all programs have in common. The scheduler makes them through a
 `kind`, which adds the rules of jobs, schedules and shards.
@@ -141,11 +142,12 @@ def freed(
         # A service that ends by itself has failed, whatever its exit code.
         has_succeeded = program.task.once and ended.code == 0 and not ended.why
         failures = 0 if has_succeeded else failures + 1
+    goes_on = was_up or code_of(ended.reason) is Code.UNIT_RETRIES
     return msgspec.structs.replace(
         allocation,
         session="",
         failures=failures,
-        has_given_up=failures >= FAILURES_MAX and not was_up,
+        has_given_up=failures >= FAILURES_MAX and not goes_on,
         ended=ended,
     )
 

@@ -161,8 +161,11 @@ class MoveTracker:
             drain = stored.drains.get(NodeId(node))
             return say(Code.HOST_UNWELL if drain and drain.record.until else Code.HOST_DRAINED)
         program = stored.programs[instance[0]].record
-        if program.keyed and not hosts.why_not_here(instance[0], program, node):
+        reason = hosts.why_not_here(instance[0], program, node)
+        if program.keyed and not reason:
             return say(Code.SPREAD)
+        if code_of(reason) is Code.NO_LINK:
+            return reason
         if error := hosts.disk_error(node, instance[0]):
             return Plain(f"the disk with its volume has failed: {error}")
         is_led = is_address(program.task)

@@ -79,11 +79,13 @@ class Outline(msgspec.Struct, frozen=True):
     """By the epoch of their group."""
     marks_versions: bool = False
     """All hosts would keep the snapshots from before new versions."""
+    volumes: dict[str, tuple[str, ...]] = {}
+    """`CheckProgram.other_volumes`, if a check needs them."""
 
     def digest(self) -> bytes:
         """The hash of all fields, in the form that release 0.5.0 hashes, too."""
         fields = msgspec.structs.asdict(self) | {"data": list(self.data.values())}
-        for later in ("has_side", "runs", "marks_versions"):
+        for later in ("has_side", "runs", "marks_versions", "volumes"):
             if not fields[later]:
                 del fields[later]
         return digest_of(list(fields.values()))
@@ -130,9 +132,16 @@ class Orders(msgspec.Struct, frozen=True):
         has_side &= worker.renew.knows(features.SIDE_MEMBERS)
         runs = run_orders(stored, session)
         marks = features.SNAPSHOT_FILES.in_cluster(self.cluster_version())
-        return Outline(
+        outline = Outline(
             assigned, unexpected, checked, data, sends, lookups, revision, has_side, runs, marks
         )
+        is_known = features.LINKED_VOLUMES.in_cluster(self.cluster_version())
+        is_known &= worker.renew.knows(features.LINKED_VOLUMES)
+        if is_known and any(_has_new_volume(name, stored) for name in names):
+            used = (name for name in stored.data if name in stored.programs)
+            volumes = {name: stored.programs[name].record.task.volume for name in used}
+            return replace(outline, volumes=volumes)
+        return outline
 
     def _checked(
         self, name: str, entry: StoredRecord[Program], worker: ReportedWorker, host: str
@@ -163,8 +172,14 @@ class Orders(msgspec.Struct, frozen=True):
         sends = dict(outline.sends)
         for check in outline.checked:
             program = stored.programs[check.name].record
-            orders.append(_check(check, program, sends.get(check.name)))
+            others = outline.volumes if _has_new_volume(check.name, stored) else {}
+            order = _check(check, program, sends.get(check.name))
+            orders.append(replace(order, other_volumes=others))
         return tuple(orders)
+
+
+def _has_new_volume(name: str, stored: StoredPrograms) -> bool:
+    return bool(stored.programs[name].record.task.data) and name not in stored.data
 
 
 def _run(key: InstanceKey, row: _Assigned, program: Program, data: DataOrder | None) -> RunInstance:

@@ -104,7 +104,7 @@ class ReportedWorker(msgspec.Struct):
     """It has waited for `muster resume`, so the store may name sessions that it has forgotten."""
 
     def update(self, renew: WorkerRenewal) -> list[str]:
-        """Take a newer renewal. Returns the programs of which an instance has another phase."""
+        """Take a newer renewal. Returns the programs of which an instance has another standing."""
         before = self.states
         self.renew = renew
         self.states = {state.epoch: state for state in renew.states}
@@ -114,7 +114,7 @@ class ReportedWorker(msgspec.Struct):
         return [
             state.name
             for epoch, state in either.items()
-            if _phase(before.get(epoch)) != _phase(self.states.get(epoch))
+            if _standing(before.get(epoch)) != _standing(self.states.get(epoch))
         ]
 
     @property
@@ -129,8 +129,11 @@ class ReportedWorker(msgspec.Struct):
         return renew.is_leaving and all(state.phase is Phase.ENDED for state in renew.states)
 
 
-def _phase(state: InstanceState | None) -> Phase | None:
-    return state.phase if state is not None else None
+def _standing(state: InstanceState | None) -> tuple[Phase, bool] | None:
+    """The leader decides again if an instance changes its phase, or loses or regains its link."""
+    if state is None:
+        return None
+    return state.phase, code_of(state.problem_reason) is Code.NO_LINK
 
 
 def _timeout_s(record: WorkerSession) -> float:

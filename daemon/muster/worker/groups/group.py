@@ -55,7 +55,7 @@ from muster_protocol.programs.exchange import (
 from muster_protocol.programs.member_jobs import started_names
 from muster_protocol.programs.members import is_up_despite_problem
 from muster_protocol.programs.overlap import Role
-from muster_protocol.programs.reasons import Code, Plain, Reason, prefixed
+from muster_protocol.programs.reasons import Code, Plain, Reason, code_of, prefixed, with_text
 from muster_protocol.programs.records import Allocation, InstanceEnd, Program, Task
 from muster_protocol.programs.wording import say
 from muster_protocol.scheduler.instances import BACKOFF_S_MAX, FAILURES_MAX, STABLE_S, freed
@@ -462,7 +462,9 @@ class Group:
         if status.why:
             reason = f"{reason if task.restarts_alone else name}: {status.why}"
         self._note(f"{name}: {status.ending}, so the group stops")
-        self._blame(member, replace(status, why=reason))
+        goes_on = code_of(status.why) is Code.UNIT_RETRIES  # the leader has to know that
+        why = with_text(status.why, reason) if goes_on else Plain(reason)
+        self._blame(member, replace(status, why=why))
         self.ask_to_stop()
 
     # --- the end ------------------------------------------------------------------------------

@@ -17,7 +17,9 @@ from muster.worker.instances import CannotStart, OrderedInstance
 from muster.worker.output.logs import InstanceLog
 from muster_protocol.programs.failover import SHORT_LEASE_S
 from muster_protocol.programs.host_ports import binds_its_address
+from muster_protocol.programs.reasons import Code
 from muster_protocol.programs.records import Task
+from muster_protocol.programs.wording import say
 from muster_protocol.programs.workloads import is_address
 from muster_protocol.store.leases import LEASE_S
 from muster_protocol.types import Address
@@ -150,29 +152,30 @@ class HeldAddresses:
             except OSError as error:
                 log.note(f"cannot ask for other owners of {address}: {error.strerror}")
 
-        async def watch_link(address: str) -> None:
-            await self._until_link_is_lost(address, reaches_leader)
-            report_health(f"the network interface with its address {address} has no link", False)
-
         async with trio.open_nursery() as nursery:
             for address in task.addresses:
                 nursery.start_soon(probe, address)
-                if not is_address(task):  # the leader moves that, by the checks of the hosts
-                    nursery.start_soon(watch_link, address)
+            if not is_address(task):  # the leader moves that, by the checks of the hosts
+                nursery.start_soon(self._watch_links, instance, reaches_leader)
 
-    async def _until_link_is_lost(
-        self, address: str, reaches_leader: Callable[[], Awaitable[bool]]
+    async def _watch_links(
+        self, instance: OrderedInstance, reaches_leader: Callable[[], Awaitable[bool]]
     ) -> None:
-        """Wait until only the clients' network is cut off. If the cluster's is, too, the lease
-        decides how long the program runs."""
+        """Report while only the clients' network is cut off. If the cluster's is, too, the lease
+        decides how long the program runs. It is not stopped here, because only the leader knows
+        whether another host has a link."""
         deadline = self._clock.now() + LINK_TIMEOUT_S
         while True:
             await self._clock.sleep(LINK_POLL_INTERVAL_S)
             is_overdue = self._clock.now() >= deadline and await reaches_leader()
-            if self._addresses.has_link(address):
+            lost = [x for x in instance.run.task.addresses if not self._addresses.has_link(x)]
+            if not lost:
                 deadline = self._clock.now() + LINK_TIMEOUT_S
+                instance.report_link("")
             elif is_overdue:
-                return
+                instance.report_link(say(Code.NO_LINK, detail=lost[0]))
+                if not self._addresses.why_not(lost[0], lost):
+                    self._addresses.drop(lost[0])  # the next renewal takes the device with a link
 
     def _has_all(self, task: Task) -> bool:
         return all(map(self._addresses.has, task.addresses))

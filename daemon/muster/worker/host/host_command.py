@@ -84,10 +84,11 @@ class Accounts:
         return all(account and account.directory == account.home for account in accounts)
 
     def refresh_groups(self, name: str) -> None:
-        """Look up the groups of a user again; "": of the first one. This blocks, too."""
+        """Look up the groups of a user again; "": of the first one. This blocks, too. If its
+        directory service is down, the user is not found, and keeps the earlier groups."""
         name = name or next(iter(self.allowed), "")
-        if (account := self._known.get(name)) is not None:
-            self._known[name] = replace(account, groups=tuple(os.getgrouplist(name, account.gid)))
+        if (account := self._known.get(name)) is not None and (found := _look_up(name)):
+            self._known[name] = replace(account, groups=found.groups)
 
     def is_root(self, task: Task) -> bool:
         """Whether a command or an agent of this task runs as root. Such a process can move to

@@ -11,7 +11,7 @@ lease is over, and another host is about to start them.
 
 **Crashes.** With `Restart=` and a `RestartSec=` of seconds, a unit never reaches systemd's start
 limit, and could fail on one host for ever. So the worker stops a service that waits for its restart
-after a short run, and the leader counts that failure.
+after a short run, and the leader counts that failure. Like systemd, it does not give up on it.
 
 **Mounts** of a network end at once, whoever uses them, and although their server is dead. Those of
 a disk wait until nobody uses them, because another host could mount the same disk.
@@ -49,7 +49,8 @@ from muster.worker.systemd.journal import UnitJournal
 from muster_protocol.errors import LocalError
 from muster_protocol.programs.declare import overlap
 from muster_protocol.programs.exchange import RunInstance
-from muster_protocol.programs.reasons import Plain
+from muster_protocol.programs.reasons import Code, Plain, with_text
+from muster_protocol.programs.wording import say
 
 T = TypeVar("T")
 
@@ -288,6 +289,7 @@ class _Unit:
         self._where = ""
         self._main_pid: str | None = None
         """None unless the unit was active at the last query; "0" if it has no main process."""
+        self._awaited_restart = False
         self._must_stop = trio.Event()
         self._must_die = trio.Event()
 
@@ -390,6 +392,7 @@ class _Unit:
                 if is_active:
                     self.is_up.set()
                 elif not self._is_job and _keeps_failing(properties):
+                    self._awaited_restart = True
                     self.ask_to_stop()
             await trio.sleep(KILL_POLL_INTERVAL_S)
             interval_s = POLL_INTERVAL_S if self.is_up.is_set() else START_POLL_INTERVAL_S
@@ -437,11 +440,17 @@ class _Unit:
     def _end(self, properties: Mapping[str, str]) -> ExitStatus:
         if self._is_mount and properties["Result"] != "success":
             return ExitStatus(NOT_STARTED, Plain(f"mount failed: see journalctl -u '{self._name}'"))
+        if self._is_job and properties["Result"] == "exec-condition":
+            return ExitStatus(0)  # it has found nothing to do, which is no failure for systemd
         if not self._has_started(properties):
             return ExitStatus(
                 NOT_STARTED, Plain(f"systemd did not start it: see systemctl status {self._name}")
             )
-        return _exit_status(self._name, properties)
+        status = _exit_status(self._name, properties)
+        if not self._awaited_restart:
+            return status
+        reason = say(Code.UNIT_RETRIES)
+        return ExitStatus(status.code, with_text(reason, str(status.why or reason)))
 
 
 CLEAN_SIGNALS: Final = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM, signal.SIGPIPE)

@@ -159,12 +159,13 @@ class Volumes:
         """Find out what this host has, unless that is known. Returns why it takes no replica."""
         name = check.name
         previous = self._checks.get(name)
-        check = replace(check, send=None)
+        others = check.other_volumes
+        check = replace(check, send=None, other_volumes={})
         if previous and previous.task.volume != check.task.volume and name not in self._running:
             self._end_transfers(name)
             self._update(name, None)
             del self._checks[name]
-        if reason := self._why_not_here(check.task) or await self._why_in_use(check):
+        if reason := self._why_not_here(check.task) or await self._why_in_use(check, others):
             return Plain(reason)
         before = self._disks.error(name)
         image = top_of(check.task.data, self.section.data_below)
@@ -250,14 +251,16 @@ class Volumes:
                 return not_allowed(directory, "data", self.section.data)
         return ""
 
-    async def _why_in_use(self, check: CheckProgram) -> str:
-        """The leader compares the names of directories. Only a host knows where its links lead."""
+    async def _why_in_use(self, check: CheckProgram, others: Mapping[str, Sequence[str]]) -> str:
+        """The leader compares the names of directories. Only a host knows where its links lead.
+        `others`: as `CheckProgram.other_volumes`."""
         below = self.section.data_below
-        in_use = {
-            name: [below + directory for directory in each.task.volume]
+        active = {
+            name: each.task.volume
             for name, each in self._checks.items()
             if name in self._running or name in self._receiving
         }
+        in_use = {name: [below + x for x in each] for name, each in {**others, **active}.items()}
         if check.name in in_use or not in_use:
             return ""
         find = functools.partial(_same_directory, self.paths(check.task), in_use)

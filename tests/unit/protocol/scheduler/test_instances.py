@@ -43,6 +43,15 @@ def test_an_instance_that_cannot_even_start_backs_off_and_gives_up() -> None:
     assert after(SERVICE, *[cannot] * FAILURES_MAX).has_given_up
 
 
+def test_a_unit_that_systemd_would_restart_never_gives_up() -> None:
+    """It has `Restart=always`, and its database is down for an hour."""
+    reason = say(Code.UNIT_RETRIES)
+    unit = Program(task=Task(unit="web.service"))
+    allocation = after(unit, *[replace(ended(1, why=reason.text), cause=reason.cause)] * 60)
+    assert (allocation.failures, allocation.has_given_up) == (60, False)
+    assert kind_of(unit).why_not_now(allocation, 60.0) == ""
+
+
 def test_a_shard_of_a_keyed_class_never_gives_up() -> None:
     """One of its agents may crash it for weeks, and the others have to answer."""
     cart = Program(task=Task(agent=AgentCode(module="cart", keyed=True)))

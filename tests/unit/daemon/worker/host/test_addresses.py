@@ -153,6 +153,7 @@ def test_a_host_that_cannot_have_an_address_says_why(host: Host) -> None:
     assert addresses.why_not("10.77.0.50/24", allowed) == "", "it has the address because of us"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("moving", MOVING)
 def test_another_machine_with_the_address_is_noticed(
     host: Host, monkeypatch: pytest.MonkeyPatch, moving: str

@@ -148,6 +148,20 @@ async def test_a_start_has_the_present_groups_of_its_user(
         assert commands.make("web", task, task.command).account.groups == groups
 
 
+async def test_a_start_keeps_the_groups_of_a_user_whose_directory_service_is_down(
+    commands: Commands, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The C library then reports no error for the groups, but lists only the primary one."""
+    monkeypatch.setattr(module, "GROUPS_TIMEOUT_S", 600.0)
+    task = Task(command=("id",))
+    monkeypatch.setattr(os, "getgrouplist", lambda *_: (ME.pw_gid, 4711))
+    await commands.refresh_groups(task, BootClock())
+    monkeypatch.setattr(os, "getgrouplist", lambda *_: (ME.pw_gid,))
+    monkeypatch.setattr(pwd, "getpwnam", {}.__getitem__)
+    await commands.refresh_groups(task, BootClock())
+    assert commands.make("web", task, task.command).account.groups == (ME.pw_gid, 4711)
+
+
 async def _starts_in(directory: str, commands: Commands) -> None:
     while True:
         with contextlib.suppress(CannotStart):

@@ -27,7 +27,9 @@ from muster.worker.instances import NOT_STARTED, CannotStart, ExitStatus, Runnin
 from muster.worker.systemd import units
 from muster.worker.systemd.units import guard_starts, runs_unasked, start_unit, why_not_unit
 from muster_protocol.programs.exchange import RunInstance
+from muster_protocol.programs.reasons import Code
 from muster_protocol.programs.records import Task
+from muster_protocol.programs.wording import say
 
 pytestmark = pytest.mark.slow
 
@@ -128,6 +130,14 @@ async def test_a_unit_starts_only_while_this_host_holds_it(systemd: Systemd) -> 
     assert await end_of(instance) == ExitStatus(-signal.SIGTERM)
     systemd.by_hand("start", DB)
     assert not systemd.pid()
+
+
+@pytest.mark.parametrize("is_job", [True, False])
+async def test_a_job_that_its_exec_condition_skips_is_done(systemd: Systemd, is_job: bool) -> None:
+    """A service that is skipped serves nobody, so it has to fail over."""
+    systemd.has(command=["true"], verdict="exec-condition")
+    status = await end_of(await started(run_of(once=is_job)))
+    assert (status == ExitStatus(0)) == is_job
 
 
 async def test_a_unit_that_runs_already_stays_as_it_is(systemd: Systemd) -> None:
@@ -582,7 +592,7 @@ async def test_a_service_in_a_loop_of_restarts_ends_with_its_failure(
 
     monkeypatch.setattr(systemctl, "show", lambda _: dict(properties))
     monkeypatch.setattr(systemctl, "run", stop)
-    assert await end_of(instance) == ExitStatus(3)
+    assert await end_of(instance) == ExitStatus(3, say(Code.UNIT_RETRIES))
 
 
 def test_systemd_restarts_a_service_after_a_long_run_or_a_clean_exit() -> None:

@@ -433,3 +433,13 @@ async def test_a_failed_snapshot_before_a_new_version_is_a_warning(host: Host, m
         return ExitStatus(0)
 
     assert await host.run(live, order) == (ExitStatus(0), True)
+
+
+async def test_a_link_does_not_give_away_the_volume_of_a_stopped_program(host: Host) -> None:
+    """This worker has never heard of that program, as after a reboot."""
+    (host.directory / "srv/link").symlink_to(".")
+    alias = replace(host.task, data="/srv/link/wiki")
+    check = CheckProgram("alias", 1, alias, other_volumes={"wiki": host.task.volume})
+    assert str(await host.volumes.inspect(check)).startswith("wiki has its data in ")
+    check = CheckProgram("wiki", 1, host.task, other_volumes={"shop": ("/srv/link/shop",)})
+    assert await host.volumes.inspect(check) == ""
