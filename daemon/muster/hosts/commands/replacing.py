@@ -95,8 +95,8 @@ class Replacement:
         return changes
 
     def _check(self, databases: list[str]) -> None:
-        if databases and self.setup.plan.withholds_postgres(self.new):
-            reason = f"{self.new} has its own PostgreSQL, so it cannot take over {databases[0]}"
+        if (served := self._served()) and self.setup.plan.withholds_postgres(self.new):
+            reason = f"{self.new} has its own PostgreSQL, so it cannot take over {served[0]}"
             raise NotDone(reason, "repeat this on a terminal and without --yes, which asks you")
         for name in self._unreplicated() if self._is_alive else ():
             reason = f"only {self._old} has the volume of {name}"
@@ -187,7 +187,11 @@ class Replacement:
 
     def _databases(self) -> list[str]:
         """Those that have to move a server. Under the old name, it clones by itself."""
-        programs = self._programs() if self.new != self._old else {}
+        return self._served() if self.new != self._old else []
+
+    def _served(self) -> list[str]:
+        """The databases that have a server on the old host."""
+        programs = self._programs()
         return [name for name, x in programs.items() if is_database(x) and self._old in x.on]
 
     def notices(self) -> Iterator[tuple[str, str]]:

@@ -190,5 +190,5 @@ def until_jobs_end(context: Context, host: str, *, wait_s: float) -> None:
         if time.monotonic() >= deadline:
             what = f"still running on {host} after {short_duration(wait_s)}: {names()}"
             raise NotDone(what, "repeat this command later, or with a longer --wait")
-        time.sleep(POLL_INTERVAL_S)
+        time.sleep(POLL_INTERVAL_S)  # a poll of the running jobs
         left &= runs()

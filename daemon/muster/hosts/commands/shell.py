@@ -53,6 +53,9 @@ COMMAND: Final = (
     f'test "$(id -u)" = 0 || set -- sudo -S -p {PROMPT} "$@"; exec "$@"\' '
     f'\'cd /; umask 022; echo {MARKER}; read -r line; eval "$(echo "$line" | base64 -d)"\''
 )
+NO_ROOT: Final = (
+    "log in as root, or allow this user sudo without a terminal: Defaults:USER !requiretty"
+)
 
 LOG: Final = "/run/muster-hosts/log"
 STEP_ENVIRONMENT: Final = "/run/muster-hosts/environment"
@@ -219,7 +222,9 @@ class Shell:
             selector.register(process.stderr, selectors.EVENT_READ, errors)
             while not output.endswith(f"{MARKER}\n".encode()):
                 if not selector.get_map():
-                    raise self._failure(process, bytes(output + errors))
+                    error = self._failure(process, bytes(output + errors))
+                    error.hint = error.hint or NO_ROOT
+                    raise error
                 for key, _ in selector.select():
                     key.data.extend(chunk := os.read(key.fd, 4096))
                     if not chunk:

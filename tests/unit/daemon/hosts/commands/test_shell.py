@@ -95,3 +95,10 @@ def test_only_a_connection_that_has_timed_out_is_repeated(shell, tmp_path, monke
     monkeypatch.setattr(module, "CONNECT_TIMEOUT_S", 0)
     shell.open("")
     assert shell.run("echo up") == "up\n"
+
+
+def test_a_sudo_that_wants_a_terminal_is_refused_with_the_way_out(shell, tmp_path):
+    (tmp_path / "sudo").write_text("#!/bin/sh\necho 'sudo: you must have a tty' >&2; exit 1")
+    with pytest.raises(NotDone, match="you must have a tty") as caught:
+        shell.open("")
+    assert "Defaults:USER !requiretty" in caught.value.hint
