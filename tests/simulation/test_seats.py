@@ -367,6 +367,23 @@ async def test_a_member_that_was_removed_gets_no_seat_by_a_restart_of_the_others
         assert (shown.barred, shown.voters_wanted) == ([removed.name], 3)
 
 
+async def test_a_removed_voter_serves_its_clients_while_it_deletes_its_journal(
+    autojump_clock: object,
+) -> None:
+    """Programs still run on a host that is being replaced, and its disk is busy."""
+    async with node_cluster(3) as cluster:
+        await cluster.start()
+        await cluster.founded()
+        removed = next(sim for sim in cluster.nodes if not sim.components.consistency.leads())
+        await trio.sleep(10.0)
+        removed.host.durations_s["fsync"] = 2.0
+        await ask(the_leader(cluster), "raft.remove", node=removed.name)
+        with trio.fail_after(60.0):
+            while removed.components.consistency.has_seat:
+                assert (await ask(removed, "kv.put", key="a", value=b"1")).revision
+                await trio.sleep(0.05)
+
+
 async def test_a_voter_that_nobody_has_seen_since_the_start_is_removed_by_its_id(
     autojump_clock: object,
 ) -> None:

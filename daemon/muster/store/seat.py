@@ -91,6 +91,8 @@ class Seat:
         """When `_voter` was made."""
         self._seat_manager: SeatManager | None = None
         self.superblock: Superblock | None = None
+        self.is_retiring = False
+        """It still has its journal, but already serves its clients as any other member does."""
         self.configuration: Configuration | None = None
         """The newest electorate that another node has sent. Only used while this node has no
         voter."""
@@ -296,6 +298,8 @@ class Seat:
         superblock = self.superblock
         self._voter = None
         self._seat_manager = None
+        self.configuration = electorate
+        self.is_retiring = True
         self._scope.cancel()
         await self._has_ended.wait()
         files = self._ports.world.files
@@ -303,7 +307,7 @@ class Seat:
             lambda: retire(files, superblock), kind="fsync"
         )
         self.superblock = None
-        self.configuration = electorate
+        self.is_retiring = False
         self._ports.joined(superblock.cluster_id, "")
         self._ports.notify(Notify("raft.seat.lost", fields={"index": electorate.index}))
 
