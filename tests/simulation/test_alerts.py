@@ -101,6 +101,10 @@ async def test_the_next_leader_goes_on_where_the_last_one_died(
         assert done.message == "no alerts about memory are sent for 12 days"
         with pytest.raises(Refused, match="no node, program or problem has the name 'mmeory'"):
             await ask(asked, "alerts.silence", what="mmeory", for_s=9.0)
+        for what in ("quorum", "member", "check:raid"):  # before maintenance, none is a problem
+            await ask(asked, "alerts.silence", what=what, for_s=9.0)
+            done = await ask(asked, "alerts.silence", what=what, for_s=0.0)
+            assert done.message == f"alerts about {what} are sent again"
         here.began("disk")
         here.began("memory")
         await trio.sleep(DELIVERY_S)

@@ -15,7 +15,8 @@ import msgspec
 
 class Package(msgspec.Struct, frozen=True, kw_only=True):
     """A package comes from its `path` or its `url`. If it has neither, it comes from an index.
-    `marker` is the condition under which a host needs it. `hashes` look like "sha256:..."."""
+    `marker` is the condition under which a host needs it. `hashes` look like "sha256:...".
+    `found_in`: the local directory that stands for the index, as with `--find-links`."""
 
     name: str
     version: str = ""
@@ -24,6 +25,7 @@ class Package(msgspec.Struct, frozen=True, kw_only=True):
     is_editable: bool = False
     marker: str = ""
     hashes: tuple[str, ...] = ()
+    found_in: Path | None = None
 
     @property
     def pin(self) -> str:
@@ -48,11 +50,15 @@ def read(file: Path, *, for_all_platforms: bool = False) -> list[Package]:
     return [_package(table, file.parent) for table in tables]
 
 
+def _local_path(file: dict[str, Any], directory: Path) -> Path | None:
+    url = urllib.parse.urlsplit(file.get("url", ""))
+    path = file.get("path", urllib.parse.unquote(url.path))
+    return Path(os.path.normpath(directory / path)) if path and url.scheme in ("", "file") else None
+
+
 def _wheels_beside(wheel: dict[str, Any], directory: Path) -> Iterator[dict[str, Any]]:
-    url = urllib.parse.urlsplit(wheel.get("url", ""))
-    if url.scheme not in ("", "file"):
+    if (path := _local_path(wheel, directory)) is None:
         return
-    path = directory / wheel.get("path", urllib.parse.unquote(url.path))
     name, version, _ = path.name.split("-", 2)
     for other in path.parent.glob(f"{name}-{version}-*.whl"):
         if other != path:
@@ -69,6 +75,7 @@ def _package(table: dict[str, Any], directory: Path) -> Package:
         url = f"{url.partition('#')[0]}#subdirectory={source['subdirectory']}"
     files = [source, table.get("sdist", {}), *table.get("wheels", ())]
     hashes = {":".join(pair) for file in files for pair in file.get("hashes", {}).items()}
+    local = next(filter(None, (_local_path(file, directory) for file in files[1:])), None)
     return Package(
         name=table["name"],
         version=table.get("version", ""),
@@ -77,4 +84,5 @@ def _package(table: dict[str, Any], directory: Path) -> Package:
         is_editable=source.get("editable", False),
         marker=table.get("marker", ""),
         hashes=tuple(sorted(hashes)),
+        found_in=local.parent if local else None,
     )

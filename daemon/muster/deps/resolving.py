@@ -74,7 +74,16 @@ class Resolver:
                 if f"{name}>={version}" in str(error):
                     reason += f" (muster itself needs {name}>={version})"
             raise UsageError(reason) from error
+        self._note_own_wheels(found)
         return [pip_files.with_listed_hashes(each, self._lines) for each in found]
+
+    def _note_own_wheels(self, found: list[Package]) -> None:
+        """This is no error, because the hosts may have the same files in their `wheel_dirs`."""
+        own = {x.name for x in found if x.found_in and x.found_in.is_relative_to(self._directory)}
+        if own and self._wanted.root:
+            what = f"the hosts do not search the project's find-links for {', '.join(sorted(own))}"
+            how = "require each file by its path, or put it into their [worker] wheel_dirs"
+            self._note(f"warning: {what}: {how}")
 
     def _resolved(self, *more: str | Path) -> list[Package]:
         """Resolve the user's requirements anew. `more` are further arguments for uv."""

@@ -72,7 +72,9 @@ def restore_programs(args: argparse.Namespace, context: Context, backup: Path) -
         raise waiting.NotDone(plan.problems[-1], FIX_HINT)
     if not (current.is_held or plan.programs or plan.databases):
         blobs.restore(context, backup, manifest, state, args.skip)  # after an early `muster resume`
-        context.terminal.note(f"all of {backup} is restored already")
+        context.terminal.note(f"all of {backup} is restored already; any later data were kept")
+        how = "stop the workers and daemons, move /var/lib/muster away on each host"
+        context.terminal.note(f"to go back to the backup, {how}, and restore it again")
         return _report(context, manifest)
     for line in (*plan.notes, *manifest.contents.repeats()):
         context.terminal.note(line)

@@ -21,6 +21,7 @@ from muster_protocol.control.bases import DoneResult, NoParams
 from muster_protocol.errors import Refused
 from muster_protocol.health.alert_policy import recent_begins
 from muster_protocol.health.problems import (
+    GOOD_NEWS,
     PROBLEM_RECORDS,
     PROBLEMS,
     SILENCE_RECORDS,
@@ -116,7 +117,9 @@ class AlertHandlers(Handlers[HealthHandlerContext]):
                 else f"{what} was not silenced"
             )
         silence = Silence(self._clock.wall() + params.for_s, params.reason)
-        is_known = what in self._node.names().values() or what.partition(":")[0] in VITAL_SIGNS
+        kind = what.partition(":")[0]
+        is_known = what in self._node.names().values() or kind in VITAL_SIGNS or kind == "check"
+        is_known |= what in GOOD_NEWS
         key = (RUNS if "/" in what else PROGRAMS) + what
         if not is_known and await records.read(key) is None:
             problem_records = await self._records(records)
@@ -124,6 +127,7 @@ class AlertHandlers(Handlers[HealthHandlerContext]):
                 silence_of(record.problem, {what: silence}, wall=0.0) for record in problem_records
             ):
                 reason = f"no node, program or problem has the name {what!r}"
+                reason += ": in advance, name a host, a program, or a kind such as member or quorum"
                 raise Refused("not-found", reason)
         await records.write(SILENCES + what, encode(silence))
         return DoneResult(

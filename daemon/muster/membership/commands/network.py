@@ -156,7 +156,10 @@ def _discovery_view(result: DiscoveryResult) -> list[Block]:
         ]
         for row in result.sources
     ]
-    return [Table(["SOURCE", "FOUND", "LAST", "NEXT", *(["ERROR"] if errors else [])], rows)]
+    table = Table(["SOURCE", "FOUND", "LAST", "NEXT", *(["ERROR"] if errors else [])], rows)
+    in_vain = (row for row in result.sources if not row.found and row.looked_age_s is not None)
+    how = "searches only the network of this node's address: set node.advertise to choose another"
+    return [table, *(f"{row.name} {how}" for row in in_vain if row.name in ("mdns", "multicast"))]
 
 
 def _next_poll(next_s: float | None) -> str:

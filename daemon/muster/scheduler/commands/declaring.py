@@ -283,6 +283,9 @@ def _container(args: argparse.Namespace) -> Container | None:
     if not args.image:
         if args.volume or (args.network and not getattr(args, "members", ())):
             raise UsageError("only a container has volumes and a network: name its `image`")
+        if args.ulimit:
+            how = "begin a command with prlimit --nofile=65536, or give a unit LimitNOFILE="
+            raise UsageError(f"only a container has `ulimit`: {how}")
         if key := _container_key(args):
             raise UsageError(f"only a container has `{key}`: name its `image`")
         return None

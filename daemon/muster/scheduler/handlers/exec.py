@@ -27,7 +27,7 @@ from muster_protocol.programs.members import find_member
 from muster_protocol.programs.overlap import member_in
 from muster_protocol.programs.releases import exceeding
 from muster_protocol.programs.slots import absent_members
-from muster_protocol.scheduler.databases import primary_first
+from muster_protocol.scheduler.databases import Names, primary_first
 from muster_protocol.scheduler.overview import InstanceView, Overview
 from muster_protocol.scheduler.stored import no_program
 from muster_protocol.types import NodeId
@@ -76,12 +76,12 @@ class ExecHandlers(LeaderHandlers):
     async def exec_start(self, params: ExecParams, caller: Caller) -> AsyncGenerator[ExecItem]:
         await until_cluster_version(self._node, features.EXEC)
         overview = await self._overview()
-        candidates = _candidates(overview, params)
-        instance, *others = primary_first(overview, self._node.names(), candidates)
+        names = self._node.names()
+        instance, *others = primary_first(overview, names, _candidates(overview, params, names))
         may = (*overview.programs[params.name].task.may, *instance.allocation.may)
         _check_grants(caller, may)
         node = NodeId(instance.allocation.node)
-        host = self._node.names().get(node, node[:8])
+        host = names.get(node, node[:8])
         self._record(params, caller, instance.slot, host)
         request = e.ExecWanted(
             name=params.name,
@@ -162,15 +162,18 @@ def _check_grants(caller: Caller, may: tuple[str, ...]) -> None:
         raise Refused(error.reason, f"the program has `may {grant}`: {error}", error.details)
 
 
-def _candidates(overview: Overview, params: ExecParams) -> list[InstanceView]:
-    """The instances that could run the command, the healthy ones first. Errors: Refused."""
+def _candidates(overview: Overview, params: ExecParams, names: Names) -> list[InstanceView]:
+    """The instances that could run the command, the healthy ones first. A slot that is a node's id
+    also goes by the name of that host. Errors: Refused."""
     name = params.name
     if name not in overview.programs:
         raise no_program(name)
     if params.member:
         find_member(name, overview.programs[name].task, member_in(params.member))
     named = [
-        each for each in overview.instances if each.name == name and params.slot in ("", each.slot)
+        each
+        for each in overview.instances
+        if each.name == name and params.slot in ("", each.slot, names.get(NodeId(each.slot)))
     ]
     if params.slot and not named:
         raise Refused("not-found", f"{name} has no instance {params.slot}: muster ps {name}")

@@ -199,7 +199,10 @@ class Versions:
         """The content of a secret of the present version. Errors: UsageError if it has none."""
         is_declared = self.program is not None and file in self.program.task.secrets
         if not is_declared or (content := await self._secret(file)) is None:
-            raise UsageError(f"there is no stored secret {file!r} to keep: name its file instead")
+            raise UsageError(
+                f"there is no stored secret {file!r} to keep: name its file instead, or for a"
+                f" database, first run `muster postgres add NAME DATABASE --for {self._name}`"
+            )
         return content
 
     async def _secret(self, file: str) -> bytes | None:

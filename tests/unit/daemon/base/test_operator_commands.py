@@ -97,6 +97,7 @@ def test_a_command_ends_if_nobody_hears_of_its_start(tmp_path: Path) -> None:
         assert trio.run(serve, theirs, settings, environment) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("then", ["exit", ":"])
 async def test_a_cancelled_command_gets_sigterm_before_sigkill(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, then: str
@@ -116,6 +117,7 @@ async def test_a_cancelled_command_gets_sigterm_before_sigkill(
     await until(lambda: not psutil.pid_exists(pid))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["wait", "exit 0"])
 @pytest.mark.parametrize("is_outside", [True, False])
 async def test_all_its_processes_end_when_nobody_waits(

@@ -440,3 +440,15 @@ def test_a_linked_directory_that_cannot_be_sent_is_left_out(environ, app, create
     create(Path("data/file"))
     assert "the hosts do not get data" in notes(environ)
     assert "code/shared.py" in files(declare(environ, command="app")["code"])
+
+
+def test_a_package_from_the_projects_find_links_gets_a_warning(environ, app):
+    """The hosts have their own sources, so they would only say that it has no version."""
+    wheel = write_wheel(app / "vendor", "own", "1")
+    notes = []
+    context = SimpleNamespace(environ=environ, terminal=Mock(note=notes.append))
+    for text in ("--find-links vendor\nown\ncolour", f"./vendor/{wheel.name}\ncolour"):
+        (app / "requirements.txt").write_text(text)
+        declared("app", from_table({"deps": True, "project": "app", "command": "serve"}), context)
+    [warning] = [note for note in notes if "find-links" in note]
+    assert "find-links for own: require each file by its path" in warning

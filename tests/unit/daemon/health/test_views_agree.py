@@ -82,7 +82,8 @@ class StoppedClock:
 
 def rows_of(overview):
     """The result of `programs.list`, as a client decodes it."""
-    node = FakeNode(clock=StoppedClock(), names=lambda: {NODE: "n1"}, members=list)
+    ports = {"names": lambda: {NODE: "n1"}, "members": list, "cluster_version": lambda: 8}
+    node = FakeNode(clock=StoppedClock(), **ports)
     encoded = msgspec.msgpack.encode(ProgramRows(node, overview).result())
     return msgspec.msgpack.decode(encoded, type=ProgramsResult)
 

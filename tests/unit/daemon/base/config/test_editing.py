@@ -33,6 +33,7 @@ VALUES = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(PATHS, VALUES | st.none()), max_size=5), st.sampled_from(["\n", "\r\n"]))
 def test_any_edits_change_only_their_keys_and_keep_all_comments(edits, newline):
     text = FILE.replace("\n", newline)

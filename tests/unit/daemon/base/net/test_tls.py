@@ -222,6 +222,7 @@ async def drained(stream: object) -> bool:
     return True
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("data", [b"GET / HTTP/1.1\r\n\r\n", b"SSH-2.0-x\r\n", bytes(64)])
 async def test_peer_that_does_not_speak_tls_is_named_so(nursery: trio.Nursery, data: bytes) -> None:
     b = await make_node("b", NETWORK, keyring=RING)

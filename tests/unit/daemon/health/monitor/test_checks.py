@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 import trio
 
 from muster.base.config.schema import Config, HealthSection
@@ -17,6 +18,7 @@ def check(script: str, **settings: Any) -> HealthCheck:
     return HealthCheck(command=("/bin/sh", "-c", script), failures=1, **settings)
 
 
+@pytest.mark.slow
 async def test_each_check_has_its_result_until_it_is_changed_or_removed(monkeypatch: Any) -> None:
     monkeypatch.setattr(checks, "POLL_INTERVAL_S", 0.1)
     own = {

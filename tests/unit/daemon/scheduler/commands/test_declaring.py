@@ -253,6 +253,7 @@ REFUSED = [
             ("cron = '@daily'\nhealthy-within = 5", "a job has no rollout"),
         )
     ),
+    ("command = 'x'\nulimit = 'nofile=9'", "`ulimit`: begin a command with prlimit --nofile="),
     ("command = 'x'\ninit = true", "only a container has `init`"),
     ("command = 'x'\nentrypoint = ''", "only a container has `entrypoint`"),
     ("command = 'x'\nport.a = '127.0.0.1:80'", "a container that publishes"),

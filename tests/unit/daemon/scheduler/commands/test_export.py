@@ -157,7 +157,8 @@ def generated(rng, n):
     agent = some({"keyed": True, "start-within": time(), "target": "99% in 100ms", "quota": "5M"})
     first = some({"alias": "www", "await-health": False, "secret": {"own": "key"}}, 0.6)
     first |= {"restart": one("group", "alone", "on-failure", "no"), "health": one("80", "image")}
-    stack = [container(1) | first | {"name": "a"}, container(2) | {"name": "b"}]
+    rules = {"internal": True, "permissions": {"/run/secrets/b": "1:2:0400"}, "restart-with": "a"}
+    stack = [container(1) | first | {"name": "a"}, container(2) | rules | {"name": "b"}]
     counted = [container(k) | {"name": f"m{k}"} | some({"replicas": 4 - k}, 0.7) for k in (1, 2)]
     address = {"address": f"192.0.2.{n + 1}/24"}
     return one(

@@ -76,6 +76,7 @@ ANY_TEXT = st.text(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=40)
 @given(ANY_TEXT, ANY_TEXT, ANY_TEXT)
 def test_the_result_is_toml_with_the_text_of_the_crontab(

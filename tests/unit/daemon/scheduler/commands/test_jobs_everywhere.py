@@ -58,6 +58,7 @@ def test_the_next_run_does_not_report_an_earlier_one_of_an_absent_host(site):
     assert (outcome.code, took_s < 5.0, starts(site)) == (0, True, [2, 2, 1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_drained", [False, True])
 def test_a_run_that_awaits_its_retry_is_no_success(site, is_drained):
     host = site.cluster.hosts[2]
@@ -77,6 +78,7 @@ def test_a_run_that_awaits_its_retry_is_no_success(site, is_drained):
     assert site.muster("ps")[0].out.count("done") == 3
 
 
+@pytest.mark.slow
 def test_a_run_that_is_retried_in_time_is_a_success(site):
     host = site.cluster.hosts[2]
     site.heap.at(3.0, site.cluster.end_worker, host)

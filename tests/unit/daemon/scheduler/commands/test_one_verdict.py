@@ -39,6 +39,7 @@ def verdict(site):
     return site.client.programs.list("web").programs[0].verdict
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("behaviour", "action", "wanted", "serving"), CASES)
 def test_a_deployment_has_the_same_verdict_wherever_the_command_is_killed(
     monkeypatch, behaviour, action, wanted, serving
@@ -53,6 +54,7 @@ def test_a_deployment_has_the_same_verdict_wherever_the_command_is_killed(
     assert [key for key, _ in itertools.groupby(outcomes)] == [("up", [1]), (wanted, serving)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("behaviour", "action", "wanted", "serving"), CASES)
 def test_a_command_ends_with_the_verdict_that_a_client_reads_whenever_the_leader_dies(
     monkeypatch, behaviour, action, wanted, serving

@@ -110,6 +110,7 @@ def test_no_host_counts_as_starting_while_an_earlier_release_may_be_a_member(sit
     assert json.loads(site.muster("ps", "--json")[0].out)["starting_hosts"] == []
 
 
+@pytest.mark.slow
 def test_a_host_that_appears_again_and_again_prevents_no_rollback(site):
     run = "run", "--name", "web", "--replace", "--on-failure", "rollback", "--"
     site.muster(*run, "serve")
@@ -208,6 +209,7 @@ def test_a_start_does_not_wait_for_a_preferred_host_that_would_not_get_it(site, 
     assert (outcome.code, took_s < 5.0) == (0, True)
 
 
+@pytest.mark.slow
 def test_a_preferred_host_that_appears_again_and_again_is_awaited_only_for_a_while(site):
     site.boot(2)
     site.flap()
@@ -246,6 +248,7 @@ def test_only_a_drain_until_the_next_boot_stops_a_spare_instance(site):
     assert "web stays on h0" in site.muster("drain", "h0", "--until-boot")[0].stderr
 
 
+@pytest.mark.slow
 def test_a_drain_outlasts_an_objection_only_as_long_as_it_may_wait(site):
     ends_at = site.heap.now + 60.0
 

@@ -129,6 +129,7 @@ async def test_the_option_alone_rolls_a_failed_version_back(daemon):
     assert (await row(daemon)).program.task.command == ("one",)
 
 
+@pytest.mark.slow
 async def test_a_restart_after_a_rollback_restarts_all_instances(daemon):
     await deploy(daemon, "one", replicas=2, on_failure="rollback")
     await deploy(daemon, "missing", replicas=2, on_failure="rollback")

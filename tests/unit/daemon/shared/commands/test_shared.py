@@ -204,6 +204,7 @@ def watched(daemon: FakeDaemon) -> None:
     daemon.answers("shared.read", *states, refusal(Code.USAGE, "enough"))
 
 
+@pytest.mark.slow
 def test_watch_shows_what_has_changed(daemon: FakeDaemon) -> None:
     watched(daemon)
     assert at(daemon, "watch", "bans").out == "+ a\n+ b\n- b\n+ c\n"
@@ -224,6 +225,7 @@ def test_a_command_gets_each_whole_value_and_runs_again_if_it_fails(
     assert outcome.stderr.count("bans: sh failed with 3") == 2
 
 
+@pytest.mark.slow
 def test_a_command_waits_for_a_daemon_that_starts_later(tmp_path: Path) -> None:
     """It failed at once, so systemd soon gave up, and a firewall followed nothing any more."""
     daemon = FakeDaemon(tmp_path / "muster.sock")
