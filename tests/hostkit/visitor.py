@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import http.client
 import json
 import socket
@@ -81,6 +82,12 @@ class Response(NamedTuple):
         return json.loads(self.text)
 
 
+@functools.cache
+def _trusting(authority: str) -> ssl.SSLContext:
+    """A new context costs more CPU time than a request. Python resumes no sessions by itself."""
+    return ssl.create_default_context(cadata=authority)
+
+
 class Website:
     """A site as Python's own HTTP client sees it. `name`: its host name, which resolves to
     `address`. `authority`: the one certificate to trust, as PEM; without it, there is no TLS. With
@@ -99,7 +106,7 @@ class Website:
     ) -> None:
         self._address = address, port or (443 if authority else 80)
         self._name = name or address
-        self._tls = ssl.create_default_context(cadata=authority) if authority else None
+        self._tls = _trusting(authority) if authority else None
         self._timeout_s = timeout_s
         self._connect_timeout_s = min(connect_timeout_s, timeout_s)
         self._keeps_alive = keeps_alive
@@ -114,7 +121,7 @@ class Website:
     def request(
         self, method: str, path: str, body: bytes | None = None, **headers: str
     ) -> Response:
-        """Errors: `ERRORS`, also for each status but 200."""
+        """Errors: `ERRORS`, also for each status but 200 and 201."""
         connection = http.client.HTTPConnection(self._name)
         connection.sock, self._open = self._open or self._connect(), None
         try:
@@ -122,7 +129,7 @@ class Website:
             connection.request(method, path, body, headers)
             response = connection.getresponse()
             text = response.read().decode(errors="replace")
-            if response.status != http.client.OK:
+            if response.status not in (http.client.OK, http.client.CREATED):
                 raise http.client.HTTPException(f"status {response.status}: {text[:300]}")
             if self._keeps_alive:
                 self._open, connection.sock = connection.sock, None

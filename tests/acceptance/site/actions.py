@@ -5,53 +5,48 @@ import itertools
 import math
 import re
 import time
+from concurrent.futures import ThreadPoolExecutor
 
-from acceptance.site import declarations, old_carts
-from acceptance.site.declarations import OPS, PROJECT, SICK
+from acceptance.site import cms, declarations, old_carts
+from acceptance.site.declarations import OPS, SICK
+from acceptance.site.hosts import INGRESS
 from acceptance.site.records import Release
-from hostkit import faults, images
+from hostkit import faults
 from hostkit.booted import SECRET, SHARED
 from hostkit.cluster import each
 from hostkit.host import COMMAND_TIMEOUT_S, LOG
 from hostkit.ledger import Period
-from hostkit.network import NETWORK
-from hostkit.waiting import Failed
+from hostkit.waiting import Failed, until
 
-INGRESS = f"{NETWORK}.80"
-DATABASE = f"{NETWORK}.90"
 VAULT = f"{SHARED}/vault"
-WORKER = (
-    f"--worker --allow-address {INGRESS}/24 --allow-address {DATABASE}/24 --allow-data /srv"
-    f" --allow-image '{images.REGISTRY}/*' --allow-pushed-image '*' --allow-user postgres"
-)
-"""The options of `muster init` and `muster join`."""
 ENABLE_INGRESS = f"muster ingress enable --address {INGRESS}/24 --internal '*' --everywhere"
-CREATE_DATABASE = (
-    f"muster postgres create db --address {DATABASE}/24",
-    f"muster postgres add db {PROJECT} --for {PROJECT}",
-)
-UFW_HOST = "n2"
-UFW_PORTS = ("7411", "7416/udp", "80,443,5432,8008/tcp")
-"""docs/operating/firewalls.md"""
+ADD_DATABASE = f"muster postgres add db {cms.NAME} --for {cms.NAME}"
+CREATE_DATABASE = ("muster postgres create db --proxy", ADD_DATABASE)
+ARCHIVE = f"{SHARED}/archive"
 RETRY_INTERVAL_S = 3.0
 
-
-def reload_firewall(host):
-    """Debian's configuration of nftables deletes all rules, also those of Podman."""
-    host.run("ufw reload" if host.name == UFW_HOST else "systemctl reload nftables")
+BRING_BACK = f"""set -e
+muster exec db -- bash -o pipefail -c 'psql cms_then -c "COPY (TABLE {cms.TABLE}) TO STDOUT" |
+  psql cms -1 -c "CREATE TABLE then_ (LIKE {cms.TABLE})" -c "COPY then_ FROM STDIN"'
+muster postgres psql db -- cms -c 'INSERT INTO {cms.TABLE} OVERRIDING SYSTEM VALUE
+  SELECT * FROM then_ ON CONFLICT DO NOTHING; DROP TABLE then_'
+muster postgres psql db -- -c 'DROP DATABASE cms_then'
+"""
+"""docs/programs/postgresql.md"""
 
 
 class Operator:
     """An action takes the host to act on, and perhaps a program."""
 
-    def __init__(self, cluster, shared, records, programs):
+    def __init__(self, hosts, shared, records, programs):
         self.is_disturbed = False
         """Whether a fault accompanies the present action. Only then may a command fail."""
-        self._cluster = cluster
+        self._hosts = hosts
+        self._cluster = hosts.cluster
         self._shared = shared
         self._records = records
         self._releases = dict.fromkeys([*programs, "report"], "1")
-        self._foundations = [ENABLE_INGRESS, *(CREATE_DATABASE if PROJECT in programs else ())]
+        self._foundations = [ENABLE_INGRESS, *(CREATE_DATABASE if cms.NAME in programs else ())]
         self._numbers = itertools.count(2)
         self._backup = None
 
@@ -75,8 +70,10 @@ class Operator:
         """All hosts, beginning with this one."""
         return host, *self._cluster.without(host)
 
-    def _apply(self, name, *hosts):
-        self._run(declarations.apply_command(name, self._releases[name]), *hosts)
+    def _apply(self, name, *hosts, then="true", code=0):
+        """Only the laptop can build the image of `cms`."""
+        command = f"{declarations.apply_command(name)} && {then}"
+        return self._run(command, *([self._hosts.laptop] if name == cms.NAME else hosts), code=code)
 
     @contextlib.contextmanager
     def _new_release(self, name, release):
@@ -94,21 +91,22 @@ class Operator:
     def set_up(self):
         for folder in ("ops", "vault", "ledger/runs"):
             (self._shared / folder).mkdir(parents=True)
-        for name in ("mails", "report"):
+        for name in ("mails", "report", "payments"):
             self._cluster.up.write(f"{SHARED}/ledger/{name}", "", 0o666)
-        self._provision(self._cluster)
-        self._cluster.form(WORKER)
+        with ThreadPoolExecutor() as pool:
+            hosts = pool.submit(self._hosts.set_up)
+            if cms.NAME in self._releases:
+                cms.make_base_image(self._hosts.laptop.host)
+            hosts.result()
         for command in self._foundations:
             self._run(command)
-        for name in self._releases:
+        others = [name for name in self._releases if name != cms.NAME]
+        each([others, self._releases.keys() & {cms.NAME}], self._deploy_first)
+
+    def _deploy_first(self, names):
+        for name in names:
             with self._new_release(name, "1"):
                 self._apply(name)
-
-    def _provision(self, hosts):
-        ufw = "".join(f"ufw allow {port} && " for port in UFW_PORTS) + "ufw --force enable"
-        firewalls = {UFW_HOST: f"{ufw} && systemctl enable ufw"}
-        each(hosts, lambda x: x.run(firewalls.get(x.name, "systemctl enable --now nftables")))
-        images.load(hosts, images.BASE, *([images.POSTGRES] if "shop" in self._releases else []))
 
     def import_carts(self, count):
         old_carts.write(self._shared / "ops/carts.jsonl", count)
@@ -131,12 +129,16 @@ class Operator:
         """The deployment must fail. Then the operator applies the good file again."""
         declarations.write(self._shared / "ops", name, SICK)
         # During a fault, `_run` would repeat a command that has wrongly succeeded.
-        command = f"{declarations.apply_command(name, SICK)} && touch {OPS}/accepted"
-        output = self._run(command, *self._from(host), code=1)
+        output = self._apply(name, *self._from(host), then=f"touch {OPS}/accepted", code=1)
         assert not (self._shared / "ops/accepted").exists(), "the bad version was accepted"
         assert "rolled back" in output or self.is_disturbed, f"no rollback: {output}"
         declarations.write(self._shared / "ops", name, self._releases[name])
         self._apply(name, *self._from(host))
+
+    def change_secret(self, _host, name):
+        image, *_ = self._releases[name].split("+")
+        with self._new_release(name, f"{image}+{next(self._numbers)}"):
+            self._apply(name)
 
     def repeat(self, host):
         """Repeat the commands that made the site. That must restart nothing."""
@@ -153,6 +155,33 @@ class Operator:
     def drain(self, host):
         self._run(f"muster drain {host.name}")
         self._run(f"muster undrain {host.name}")
+
+    def switch_over(self, host):
+        self._run("muster postgres switchover db", *self._from(host))
+
+    def reboot_all(self, _host):
+        self._hosts.laptop.run("muster hosts reboot --yes")
+
+    def replace(self, host):
+        """A new server takes the place of a living one, which then goes back to its provider."""
+        new = self._hosts.rent_another()
+        self._hosts.laptop.run(self._hosts.replace_command(host, new))
+        self._cluster[self._cluster.index(host)] = new
+        host.power_off()
+
+    def restore_table(self, host):
+        """Delete the documents by mistake, and take them from the archive."""
+        if not host.has(ARCHIVE):
+            host.run(f"install -d -m 777 {ARCHIVE}")
+            host.run(f"cd {VAULT} && muster postgres archive db --to {ARCHIVE}")
+        sql = f"muster postgres psql db -- {cms.NAME} -Atc"
+        newest = int(host.run(f"{sql} 'SELECT max(id) FROM {cms.TABLE}'"))
+        moment = int(time.time()) + 1
+        until(lambda: time.time() > moment + 1, "the time stands still")
+        host.run(f"{sql} 'DELETE FROM {cms.TABLE} WHERE id <= {newest}'")
+        at = f"$(date --date=@{moment} '+%F %T %z')"
+        host.run(f'muster postgres restore db {cms.NAME} --at "{at}" --as cms_then')
+        host.run(BRING_BACK)
 
     def reboot(self, host):
         """Without a drain, as an unattended upgrade of the kernel does."""
@@ -176,10 +205,11 @@ class Operator:
             self._run(f"muster rm {name} || ! muster ps {name}", *hosts)
             restore = f"muster restore {path} --only {name} --secret-file {VAULT}/secret"
             output = self._run(restore, *hosts)
-            if name != PROJECT:  # its data have stayed in the database
-                as_of = re.search(r"restored as of ([\d-]+ [\d:]+)", output)[1]
-                since = float(host.run(f"date --date='{as_of}' +%s"))  # in the hosts' time zone
-                self._records.losses.add(Period(name, since, time.time()))
+            as_of = re.search(r"restored as of ([\d-]+ [\d:]+)", output)[1]
+            since = float(host.run(f"date --date='{as_of}' +%s"))  # in the hosts' time zone
+            self._records.losses.add(Period(name, since, time.time()))
+            if name == cms.NAME:
+                self._run(ADD_DATABASE, *hosts)
             self._records.stops.append(Period(name, began, time.time()))
             self._run(f"muster start {name}", *hosts)
 
@@ -194,17 +224,8 @@ class Operator:
                 self._run("systemctl try-reload-or-restart musterd", member)
             self._run("muster keys status", host)
 
-    def replace(self, host):
-        """A host dies, and a new one gets its name and address: docs/operating/hosts.md"""
-        others = self._cluster.without(host)
-        secret = host.read(SECRET)
+    def reinstall(self, host):
+        """A host dies, and returns with empty disks: docs/operating/hosts.md"""
         host.lose_disks()
-        failed = f"muster members --state failed | grep ' {host.name} '"
-        self._run(f"for _ in $(seq 60); do {failed} && exit; sleep 1; done; exit 1", *others)
-        self._run(f"muster raft remove {host.name}", *others)
-        self._run(f"muster forget {host.name}", *others)
-        host.boot()
-        self._provision([host])
-        host.write("/root/secret", secret, 0o600)
-        members = " ".join(each.address for each in others)
-        self._run(f"muster join {members} {WORKER} --secret-file /root/secret", host)
+        self._hosts.reinstall(host)
+        self._run(self._hosts.replace_command(host, host), self._hosts.laptop)

@@ -6,6 +6,7 @@ import random
 import shutil
 from pathlib import Path
 
+from acceptance.site import cms
 from acceptance.site.records import STACKS
 from hostkit.booted import SHARED
 from hostkit.images import BASE, HOSTS_PYTHON, POSTGRES
@@ -86,31 +87,7 @@ command = ["sh", "-c", "date +%s.%N >>{SHARED}/ledger/report"]
 }
 """The table of each program."""
 
-PROJECT = "orders"
-"""A Compose project whose image is in no registry. Its data are in the PostgreSQL cluster."""
-COMPOSE = f"""\
-services:
-  app:
-    image: localhost/orders:RELEASE_NAME
-    restart: always
-    volumes: {[*HOSTS_PYTHON]}
-    healthcheck: {{ test: [CMD, wget, -qO-, "http://127.0.0.1:8000/health"], interval: 5s }}
-    x-muster:
-      push: true
-      route: orders.test:8000
-      secret-env: {{ DATABASE_URL: database-url }}
-x-muster:
-  on-failure: rollback
-  TRIAL
-"""
-CONTAINERFILE = f"""\
-FROM {BASE.name}
-COPY web.py /web.py
-ENV RELEASE=RELEASE_NAME
-CMD ["/usr/bin/python3", "/web.py"]
-"""
-
-NAMES = (*TOML, PROJECT)
+NAMES = (*TOML, cms.NAME)
 SOURCES = {**dict.fromkeys(STACKS, "web"), "pool": "", "report": ""}
 """The file in `PROGRAMS`, where it does not have the program's name."""
 
@@ -124,20 +101,10 @@ def weights_digest(release: str) -> str:
     return hashlib.sha256(weights(release)).hexdigest()
 
 
-def apply_command(name: str, release: str) -> str:
+def apply_command(name: str) -> str:
     """The shell command that deploys what `write` has written to `OPS`."""
-    if name != PROJECT:
-        return f"muster apply {OPS}/{name}/muster.toml --yes"
-    # Each release is built once, so that a repeated deployment has the same image.
-    image, archive = f"localhost/{name}:{release}", f"{OPS}/{name}-{release}.tar"
-    build = (
-        f"podman build -q --isolation chroot -t {image} {OPS}/{name}"
-        f" && podman save {image} >{archive}.new && mv {archive}.new {archive}"
-    )
-    return (
-        f"flock {OPS} sh -c 'test -e {archive} || ({build})' && podman load -q -i {archive}"
-        f" && muster apply {OPS}/{name}/compose.yaml --yes"
-    )
+    file = "compose.yaml --build" if name == cms.NAME else "muster.toml"
+    return f"muster apply {OPS}/{name}/{file} --yes"
 
 
 def write(top: Path, name: str, release: str) -> None:
@@ -145,15 +112,13 @@ def write(top: Path, name: str, release: str) -> None:
     directory = top / name
     shutil.rmtree(directory, ignore_errors=True)
     directory.mkdir()
-    if name == PROJECT:
-        files = {"compose.yaml": COMPOSE, "Containerfile": CONTAINERFILE}
-        trial = f"healthy-within: {HEALTHY_WITHIN_S}s"
-    else:
-        files = {"muster.toml": f"[{name}]\n{TOML[name]}\n"}
-        trial = f'healthy-within = "{HEALTHY_WITHIN_S}s"'
-    for file, template in files.items():
-        text = template.replace("TRIAL", trial if release == SICK else "")
-        (directory / file).write_text(text.replace("RELEASE_NAME", release))
+    if name == cms.NAME:
+        trial = f"healthy-within: {HEALTHY_WITHIN_S}s" if release == SICK else ""
+        cms.write(directory, release, trial)
+        return
+    trial = f'healthy-within = "{HEALTHY_WITHIN_S}s"' if release == SICK else ""
+    table = TOML[name].replace("TRIAL", trial).replace("RELEASE_NAME", release)
+    (directory / "muster.toml").write_text(f"[{name}]\n{table}\n")
     if source := SOURCES.get(name, name):
         code = (PROGRAMS / f"{source}.py").read_text()
         (directory / f"{source}.py").write_text(code.replace('= "RELEASE"', f'= "{release}"'))

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 
 from acceptance.site import old_carts
 from acceptance.site.declarations import PASSWORD, weights_digest
-from acceptance.site.excuses import unexcused_outages
-from acceptance.site.records import SERVICES, Records
+from acceptance.site.excuses import PATIENCE_S, unexcused_outages
+from acceptance.site.records import AGENTS, SERVICES, Records
 from hostkit.ledger import Request, clock, overlapping, repeated
 
 SINGLE = ("shop", "wiki")
@@ -25,22 +25,40 @@ RETURN_S = 5.0
 """A host that was off or without a quorum has so long to hear of an outage. Meanwhile, databases
 renew their reports, and agents reconnect."""
 POOL_ARGUMENT_BYTES = 1_000_000
+WRITEBACK_S = 35.0
+"""Linux writes a file to the disk within this time, if its program does not sync it."""
 
 
 def lost(records: Records) -> Iterator[str]:
     """Nothing that was acknowledged is missing, unless muster has announced its loss."""
     for name, tokens in records.kept.items():
         for each in records.requests.of(name).lost(tokens, records.losses):
-            if each.ended < records.kept_at:
+            if each.ended < records.kept_at and not _was_not_synced(each, records):
                 yield f"{name} has lost {each.token}, acknowledged at {clock(each.ended)}"
+    paid = [token for token, _ in records.payments]
+    for name, tokens, what in (("cms", records.rows, "row"), ("cart", paid, "payment")):
+        for each in records.requests.of(name).lost(tokens):
+            if each.ended < records.kept_at:
+                yield f"{name} has no {what} for {each.token}, acknowledged at {clock(each.ended)}"
+
+
+def _was_not_synced(request: Request, records: Records) -> bool:
+    """Wagtail does not sync an upload, so any server would lose the newest files in a power cut."""
+    cuts = (part for event in records.events for part in event if part.name == "power")
+    return request.service == "cms" and any(
+        request.answer["node"] in cut.hosts and cut.began - WRITEBACK_S < request.ended < cut.ended
+        for cut in cuts
+    )
 
 
 def twice(records: Records) -> Iterator[str]:
-    """No instance, write, attempt of a job or scheduled run exists twice."""
+    """No instance, write, payment, attempt of a job or scheduled run exists twice."""
     for name, began, ended in overlapping(x for x in records.runs if x.service in SINGLE):
         yield f"{name} ran twice from {clock(began)} to {clock(ended)}"
     for name, tokens in records.kept.items():
         yield from (f"{name} has {token} twice" for token in repeated(tokens))
+    yield from (f"cms has two rows for {token}" for token in repeated(records.rows))
+    yield from (f"{x} was paid twice" for x in repeated(token for token, _ in records.payments))
     for token, tries in repeated(records.attempts):
         yield f"attempt {tries} of the job {token} ran twice"
     starts = collections.Counter(int(each // 60) for each in records.cron_starts)
@@ -72,6 +90,8 @@ def _expected(request: Request, records: Records) -> dict[str, str]:
     fields = {"program": request.service}
     if request.service == "shop":
         fields["secret"] = PASSWORD
+    elif request.service == "cms":
+        fields["title"] = token
     elif request.service == "cart":
         fields["key"] = token[-1]
         fields["old"] = old_carts.digest(token[:4], records.old_carts)
@@ -91,14 +111,23 @@ def status(records: Records) -> Iterator[str]:
         excused = [each.ended for each in records.stops if each.service == name]
         signs = sorted([each.ended for each in requests if each.answer] + excused)
         signs += [each.ended for each in requests[-1:]]  # it may still be down
-        notice_s = POOL_NOTICE_S if name == "pool" else NOTICE_S
         for since, until in itertools.pairwise(signs):
+            notice_s = _notice_s(name, since, until, records)
             first = bisect.bisect(healthy, (since + DOWN_S,))
             for at, host in healthy[first : bisect.bisect(healthy, (until - notice_s,))]:
                 if not any(x.service == name and x.overlaps(at, at) for x in records.stops):
                     period = f"from {clock(since)} to {clock(until)}"
                     yield f"{host} said HEALTHY at {clock(at)}, but {name} was down {period}"
                     break
+
+
+def _notice_s(service: str, since: float, until: float, records: Records) -> float:
+    """While agents connect to a new daemon, a call waits, and has not failed yet."""
+    if service == "pool":
+        return POOL_NOTICE_S
+    deaths = (x for event in records.events for x in event if x.name in ("daemon", "daemons"))
+    has_new_daemon = any(since < each.ended < until for each in deaths)
+    return PATIENCE_S if service in AGENTS and has_new_daemon else NOTICE_S
 
 
 def _informed_and_healthy(records: Records) -> Iterator[tuple[float, str]]:

@@ -7,14 +7,14 @@ from typing import NamedTuple
 
 from hostkit.ledger import Ledger, Period
 
-STACKS = ("shop", "wiki", "orders", "front")
+STACKS = ("shop", "wiki", "cms", "front")
 AGENTS = ("cart", "mails", "model", "pool")
 """Visitors use these through `front`."""
 SERVICES = (*STACKS, *AGENTS)
 
 
 class Status(NamedTuple):
-    """The verdict of one host, and whether its kernel has the floating addresses."""
+    """The verdict of one host, and what its kernel and its disk show."""
 
     host: str
     at: float
@@ -22,7 +22,7 @@ class Status(NamedTuple):
     has_address: bool = False
     """The address of the ingress."""
     has_primary: bool = False
-    """The address of the database, which follows its primary."""
+    """It runs the primary of the managed database."""
 
 
 class Disturbance(NamedTuple):
@@ -63,10 +63,14 @@ class Records:
     """The operator has removed or stopped the program."""
     kept: dict[str, list[str]] = field(default_factory=dict)
     """The tokens that each service with data has."""
+    rows: list[str] = field(default_factory=list)
+    """The tokens of `cms` in the managed database, which may lose none."""
     kept_at: float = 0.0
     """When the reading of `kept` began."""
     runs: list[Period] = field(default_factory=list)
     """The lives of the processes of the stacks."""
     attempts: list[tuple[str, int]] = field(default_factory=list)
     """Each job that a consumer has begun, with the number of the attempt."""
+    payments: set[tuple[str, str]] = field(default_factory=set)
+    """The token and the idempotency key of each payment."""
     cron_starts: list[float] = field(default_factory=list)

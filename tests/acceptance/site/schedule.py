@@ -5,7 +5,8 @@ import random
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
-from acceptance.site.actions import Operator, reload_firewall
+from acceptance.site.actions import Operator
+from acceptance.site.hosts import reload_firewall
 from hostkit import faults
 from hostkit.host import Service
 from hostkit.waiting import until
@@ -20,21 +21,30 @@ QUORUM_TIMEOUT_S = 60.0
 ACTIONS = {
     "deploy": Operator.deploy,
     "sick": Operator.deploy_sick,
+    "secret": Operator.change_secret,
     "repeat": Operator.repeat,
     "drain": Operator.drain,
-    "reboot": Operator.reboot,
-    "backup": Operator.back_up,
-    "restore": Operator.restore,
-    "rotate": Operator.rotate,
+    "switchover": Operator.switch_over,
+    "reboots": Operator.reboot_all,
     "replace": Operator.replace,
+    "backup": Operator.back_up,
+    "table": Operator.restore_table,
+    "rotate": Operator.rotate,
+    # The others are not planned.
+    "reboot": Operator.reboot,
+    "restore": Operator.restore,
+    "reinstall": Operator.reinstall,
 }
+ALONE = ("reboots", "replace", "table")
+"""No fault meets these. The first two choose the hosts that they stop."""
 TARGETS = {
-    "deploy": ("shop", "wiki", "orders", "front", "cart", "model"),
-    "sick": ("shop", "wiki", "orders", "front", "model"),
-    "restore": ("shop", "wiki", "orders", "cart", "model"),
+    "deploy": ("shop", "wiki", "cms", "front", "cart", "model"),
+    "sick": ("shop", "wiki", "cms", "front", "model"),
+    "secret": ("cms",),
+    "restore": ("shop", "wiki", "cms", "cart", "model"),
 }
 """The actions that concern a program, with their choice."""
-WITH_HOST = ("shop", "wiki", "orders", "mails", "ingress", "ingress-address")
+WITH_HOST = ("shop", "wiki", "cms", "mails", "ingress", "ingress-address")
 """The targets of all others."""
 
 
@@ -75,9 +85,9 @@ FAULTS = {
 
 def _partners(name: str) -> list[str]:
     """The faults that can meet this action or fault. The two never hit the same host."""
-    if name in FAULTS and FAULTS[name].is_everywhere:
+    if name in ALONE or (name in FAULTS and FAULTS[name].is_everywhere):
         return []
-    hits_a_host = name in (*FAULTS, "reboot", "replace")
+    hits_a_host = name in (*FAULTS, "reboot", "reinstall")
     return [each for each, hit in FAULTS.items() if not (hits_a_host and hit.is_everywhere)]
 
 

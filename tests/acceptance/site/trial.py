@@ -7,38 +7,52 @@ import random
 import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
-from acceptance.site.actions import DATABASE, INGRESS, Operator
-from acceptance.site.declarations import NAMES, PROJECT
+from acceptance.site import cms
+from acceptance.site.actions import Operator
+from acceptance.site.declarations import NAMES
+from acceptance.site.excuses import PATIENCE_S, PLANNED
+from acceptance.site.hosts import INGRESS
 from acceptance.site.judges import JUDGES
 from acceptance.site.records import SERVICES, STACKS, Disturbance, Records, Status
 from acceptance.site.schedule import ACTIONS, FAULTS, TARGETS
+from hostkit.host import LOG
 from hostkit.ledger import Period, clock
-from hostkit.visitor import ERRORS, Visitor, Website
+from hostkit.visitor import CONNECT_TIMEOUT_S, ERRORS, Visitor, Website
 from hostkit.waiting import until
 
 RECOVERY_TIMEOUT_S = 420.0
 FAULT_DELAY_S = 10.0
 """The second of two things begins at most so long after the first."""
-REQUEST_TIMEOUT_S = 8.0
-"""The ingress holds a request for longer. A visitor gives up, and sends a new one."""
+BROWSER_TIMEOUT_S = 300.0
+"""During planned work, a visitor waits as long as a browser. Otherwise, it soon gives up, and sends
+a new request."""
+PRIMARY = b"postgres: db: walwriter"
+DATABASE_GROUPS = "*/system.slice/muster-worker.service/copy-db-*/**/cgroup.procs"
+OBJECTIONS_SHOWN = 20
+"""After an event, the run reports at most so many new objections of each judge."""
 STATUS_PORT = 7412
-WITH_DATA = ("shop", "wiki", "orders", "cart")
+WITH_DATA = ("shop", "wiki", "cart")
+COSTLY = ("cms", "cart", "pool")
+"""Their visitors pause longer, or they would leave two slow cores no time for the events."""
 VIEWS = ("status", "ps", "routes", "data", "moves", "blobs", "failover", "postgres status")
+LOGS = ("logs db -n 1000", "logs db-proxy -n 300", "logs cms -n 100 --grep Error")
 
 
 class Trial(contextlib.ExitStack):
     """A site with these programs on new hosts. After a failure in its `with` block, it prints
     what muster shows."""
 
-    def __init__(self, lab, cluster, programs=NAMES):
+    def __init__(self, lab, hosts, programs=NAMES):
         super().__init__()
         self.records = Records()
         self.objections = {}
         """The lines of each judge that has objected after any event."""
-        self.operator = Operator(cluster, lab.shared, self.records, programs)
+        self.operator = Operator(hosts, lab.shared, self.records, programs)
         self._lab = lab
-        self._cluster = cluster
+        self._cluster = hosts.cluster
+        self._timeout_s = PATIENCE_S
         self._services = [name for name in SERVICES if name in programs]
         self._ledger = lab.shared / "ledger"
         self.operator.set_up()
@@ -48,7 +62,8 @@ class Trial(contextlib.ExitStack):
         if kind is not None:
             newest = {each.service: each for each in self.records.requests.failed()}
             print("The newest failed requests:", *newest.values(), sep="\n")
-            for view in (*VIEWS, "events --limit 300", *(f"explain {x}" for x in self._services)):
+            explanations = (f"explain {name}" for name in self._services)
+            for view in (*VIEWS, "events --limit 300", *explanations, *LOGS):
                 print(self._cluster.run(f"muster {view}", code=None))
 
     def host_of(self, program):
@@ -60,22 +75,36 @@ class Trial(contextlib.ExitStack):
     def visit(self):
         """Start a visitor for each service, and a watcher of each host's status."""
         self._authority = self._cluster.run("muster ingress ca")
+        if cms.NAME in self._services:
+            self._editor = cms.Editor(self._cluster)
         for name in self._services:
 
             def send(token, name=name):
-                return self._ask(name, token, timeout_s=REQUEST_TIMEOUT_S)
+                return self._ask(name, token, timeout_s=self._timeout_s)
 
-            self.enter_context(Visitor(send, name, self.records.requests, interval_s=0.5))
-        for host in self._cluster:
-            self.enter_context(Visitor(lambda _, host=host: self._watch(host), interval_s=1.0))
+            interval_s = 1.0 if name in COSTLY else 0.5
+            self.enter_context(Visitor(send, name, self.records.requests, interval_s=interval_s))
+        for index in range(len(self._cluster)):
+
+            def watch(_, index=index):
+                self._watch(self._cluster[index])
+
+            self.enter_context(Visitor(watch, interval_s=1.0))
         self._settle()
         self._judge()
         assert not self.objections
 
-    def _ask(self, service, token="", *, address=INGRESS, timeout_s=60.0):
-        """Send a token through the ingress, or without one, list the tokens."""
+    def _site(self, service, address=INGRESS, timeout_s=60.0):
         name = f"{service if service in STACKS else 'front'}.test"
-        site = Website(address, name=name, authority=self._authority, timeout_s=timeout_s)
+        connect_s = timeout_s if timeout_s > PATIENCE_S else CONNECT_TIMEOUT_S
+        times = {"timeout_s": timeout_s, "connect_timeout_s": connect_s}
+        return Website(address, name=name, authority=self._authority, **times)
+
+    def _ask(self, service, token="", **options):
+        """Send a token through the ingress, or without one, list the tokens."""
+        site = self._site(service, **options)
+        if service == cms.NAME:
+            return self._editor.upload(site, token)
         return site.request("POST" if token else "GET", f"/{service}/{token}").json()
 
     def _watch(self, host):
@@ -85,8 +114,8 @@ class Trial(contextlib.ExitStack):
             verdict = (
                 Website("127.0.0.1", STATUS_PORT, timeout_s=2).get("/readyz").json()["verdict"]
             )
-        addresses = map(host.has_address, (INGRESS, DATABASE))
-        self.records.statuses.append(Status(host.name, began, verdict, *addresses))
+        status = Status(host.name, began, verdict, host.has_address(INGRESS), _has_primary(host))
+        self.records.statuses.append(status)
 
     # --- events ---------------------------------------------------------------------------------
 
@@ -96,6 +125,8 @@ class Trial(contextlib.ExitStack):
         chance = random.Random(self._lab.random.random())
         hosts = self._choose_hosts(event, chance)
         self.operator.is_disturbed = len(event) > 1
+        if all(part.partition(":")[0] in PLANNED for part in event):
+            self._timeout_s = BROWSER_TIMEOUT_S
         with ThreadPoolExecutor() as pool:
             parts = []
             for name, host in zip(event, hosts, strict=True):
@@ -105,10 +136,12 @@ class Trial(contextlib.ExitStack):
         self.records.events.append([part.result() for part in parts])
         self.operator.is_disturbed = False
         self._settle()
+        self._timeout_s = PATIENCE_S
         gaps = {name: self.records.requests.of(name).gap_s(began) for name in self._services}
         down = ", ".join(f"{name} {gap_s:.0f} s" for name, gap_s in gaps.items() if gap_s > 4)
         what = " + ".join(map(str, self.records.events[-1]))
-        self._lab.report(f"{clock(began)} {what}; down: {down or 'nothing'}")
+        failed = len(self.records.requests.since(began).failed())
+        self._lab.report(f"{clock(began)} {what}; {failed} failed; down: {down or 'nothing'}")
         self._judge()
 
     def _choose_hosts(self, event, chance):
@@ -131,7 +164,8 @@ class Trial(contextlib.ExitStack):
             return Disturbance(name, began, time.time(), program=program)
         if name in ACTIONS:
             ACTIONS[name](self.operator, host)
-            return Disturbance(name, began, time.time(), [host.name])
+            hosts = self._cluster if name == "reboots" else [host]
+            return Disturbance(name, began, time.time(), [each.name for each in hosts])
         hit = FAULTS[name]
         hosts = self._cluster if hit.is_everywhere else [host]
         with hit.fault(*hosts):
@@ -148,6 +182,13 @@ class Trial(contextlib.ExitStack):
         until(self._is_protected, "the site is not healthy and protected", RECOVERY_TIMEOUT_S)
         until(self._do_all_hosts_serve, "not every host serves every site", RECOVERY_TIMEOUT_S)
         self._await_answers()
+        if cms.NAME in self._services:
+            token = self.records.requests.of(cms.NAME).acknowledged()[-1].token
+            until(lambda: self._is_indexed(token), "the worker does nothing", RECOVERY_TIMEOUT_S)
+
+    def _is_indexed(self, token):
+        with contextlib.suppress(*ERRORS):
+            return cms.is_indexed(self._site(cms.NAME), token)
 
     def _await_answers(self):
         began = time.time()
@@ -167,7 +208,7 @@ class Trial(contextlib.ExitStack):
         has_standbys = " synchronous " in views and " streaming " in views
         has_workers = views.count("could run here") == len(newest)
         has_replicas = "not protected" not in views and "no connection" not in views
-        return (has_standbys or PROJECT not in self._services) and has_workers and has_replicas
+        return (has_standbys or cms.NAME not in self._services) and has_workers and has_replicas
 
     def _do_all_hosts_serve(self):
         with contextlib.suppress(*ERRORS):
@@ -183,14 +224,22 @@ class Trial(contextlib.ExitStack):
         self._read_announcements()
         for name, judge in JUDGES.items():
             if lines := list(judge(self.records)):
+                new = [line for line in lines if line not in self.objections.get(name, ())]
+                for line in new[:OBJECTIONS_SHOWN]:
+                    self._lab.report(f"`{name}` objects: {line}")
                 self.objections[name] = lines
-                self._lab.report(f"`{name}` has {len(lines)} objections, such as: {lines[-1]}")
 
     def _read_tokens(self):
         self.records.kept_at = time.time()
-        with contextlib.suppress(*ERRORS):
+        try:
             self.records.kept = {x: self._ask(x) for x in WITH_DATA if x in self._services}
-            return True
+            if cms.NAME in self._services:
+                self.records.kept[cms.NAME] = cms.uploads(self.host_of(cms.NAME))
+                self.records.rows = cms.rows(self._cluster)
+        except ERRORS as error:
+            LOG.info("a service does not list its tokens: %r", error)
+            return False
+        return True
 
     def _read_ledgers(self):
         records = self.records
@@ -201,6 +250,7 @@ class Trial(contextlib.ExitStack):
         ]
         attempts = map(str.split, _lines(self._ledger / "mails"))
         records.attempts = [(token, int(tries)) for token, tries in attempts]
+        records.payments = {tuple(line.split()) for line in _lines(self._ledger / "payments")}
         records.cron_starts = list(map(float, _lines(self._ledger / "report")))
 
     def _read_announcements(self):
@@ -225,6 +275,17 @@ class Trial(contextlib.ExitStack):
         until(is_done, "a job is lost, or the cron job does not run", RECOVERY_TIMEOUT_S)
         self._judge()
         self._lab.report(f"{records.requests.summary()}; {len(records.losses)} announced losses")
+
+
+def _has_primary(host):
+    """The titles of its processes tell, because its disk may stall."""
+    with contextlib.suppress(OSError):
+        for group in host.control_group.glob(DATABASE_GROUPS):
+            for pid in group.read_text().split():
+                with contextlib.suppress(OSError):
+                    if Path(f"/proc/{pid}/cmdline").read_bytes().startswith(PRIMARY):
+                        return True
+    return False
 
 
 def _lines(path):

@@ -8,9 +8,9 @@ import pytest
 
 from acceptance.site import schedule
 from acceptance.site.defects import DEFECTS
-from acceptance.site.excuses import EXCUSES, unexcused_outages
+from acceptance.site.excuses import EXCUSES, PLANNED, unexcused_outages
 from acceptance.site.judges import JUDGES
-from acceptance.site.records import Disturbance, Records, Release, Status
+from acceptance.site.records import SERVICES, Disturbance, Records, Release, Status
 from hostkit.ledger import Ledger, Period, Request
 
 ROOT = Path(__file__).parents[3]
@@ -40,6 +40,28 @@ def objections(requests=(), **fields):
 )
 def test_a_write_is_kept_once_unless_its_loss_was_announced(kept, losses, found):
     assert objections(requests=[answered(10.0)], kept={"wiki": kept}, losses=losses) == found
+
+
+@pytest.mark.parametrize(
+    ("service", "fault", "host", "at", "count"),
+    [
+        ("cms", "power", "n2", 99, 0),
+        ("cms", "power", "n2", 60, 1),
+        ("cms", "power", "n2", 130, 1),
+        ("cms", "power", "n3", 99, 1),
+        ("cms", "reboot", "n2", 99, 1),
+        ("wiki", "power", "n2", 99, 1),
+    ],
+)
+def test_a_power_cut_excuses_only_the_files_that_were_not_synced(service, fault, host, at, count):
+    records = Records(
+        Ledger([Request(service, "a", at - 1, at, {"node": "n2"})]),
+        events=[[Disturbance(fault, 100, 120, [host])]],
+        kept={service: []},
+        kept_at=1e3,
+        rows=["a"],
+    )
+    assert len(list(JUDGES["lost"](records))) == count
 
 
 @pytest.mark.parametrize(
@@ -106,6 +128,16 @@ def test_only_the_pool_gets_time_for_its_backlog(service, at, count):
     assert len(list(JUDGES["status"](records))) == count
 
 
+@pytest.mark.parametrize(
+    ("service", "at", "count"), [("cart", 93, 0), ("cart", 91, 1), ("wiki", 93, 1)]
+)
+def test_a_call_may_wait_while_its_agent_connects_to_a_new_daemon(service, at, count):
+    requests = [Request(service, "a", end - 1, end, {"node": "n2"}) for end in (10, 100)]
+    events = [[Disturbance("daemon", 10, 85, ["n2"])]]
+    records = Records(Ledger(requests), statuses=[Status("n2", at, "HEALTHY")], events=events)
+    assert len(list(JUDGES["status"](records))) == count
+
+
 ALL = "n2 n3 n4"
 
 
@@ -121,12 +153,12 @@ ALL = "n2 n3 n4"
         ("wiki", {"power": "n4"}, 100, 115, True),
         ("wiki", {"power": "n4"}, 100, 140, False),
         ("wiki", {"daemons": ALL}, 110, 111, False),
-        ("orders", {"daemons": ALL}, 110, 111, False),
+        ("cms", {"daemons": ALL}, 110, 111, False),
         ("cart", {"daemons": ALL}, 100, 220, True),
         ("cart", {"daemons": ALL}, 100, 270, False),
         ("wiki", {"stalls": ALL}, 100, 205, True),
-        ("orders", {"stall": "n4"}, 100, 205, True),
-        ("orders", {"stall": "n3"}, 100, 205, False),
+        ("cms", {"stall": "n4"}, 100, 205, True),
+        ("cms", {"stall": "n3"}, 100, 205, False),
         ("front", {"stalls": ALL}, 110, 111, False),
         ("wiki", {"firewalls": ALL}, 100, 103, True),
         ("wiki", {"firewalls": ALL}, 100, 120, False),
@@ -137,7 +169,8 @@ ALL = "n2 n3 n4"
         ("wiki", {"power": "n3", "partition": "n4"}, 100, 230, True),
         ("wiki", {"power": "n2", "daemon": "n3"}, 100, 230, True),
         ("wiki", {"backup": "n3", "power": "n2"}, 100, 190, False),
-        ("wiki", {"deploy:wiki": ""}, 100, 110, True),
+        ("wiki", {"deploy:wiki": ""}, 100, 110, False),
+        ("wiki", {"deploy:wiki": "", "disk": "n3"}, 100, 110, True),
         ("wiki", {"deploy:shop": ""}, 100, 101, False),
         ("front", {"deploy:front": ""}, 100, 101, False),
     ],
@@ -157,6 +190,59 @@ def test_an_event_excuses_only_what_it_has_hit(service, parts, began, ended, is_
     assert len(list(unexcused_outages(records))) == (not is_excused)
 
 
+@pytest.mark.parametrize(("waits_s", "count"), [((9, 1), 0), ((1, 9), 1), ((9, 9), 1)])
+def test_only_the_first_answer_of_a_service_may_be_slow(waits_s, count):
+    requests = [Request("pool", "a", 20 * n, 20 * n + s, {}) for n, s in enumerate(waits_s)]
+    assert len(list(unexcused_outages(Records(Ledger(requests))))) == count
+
+
+@pytest.mark.parametrize("name", PLANNED)
+@pytest.mark.parametrize("service", SERVICES)
+def test_planned_work_excuses_no_error(name, service):
+    """Not even just after a fault, whose excuse would still hold."""
+    requests = [
+        Request(service, "a", 8, 9, {"node": "n2"}),
+        Request(service, "b", 21, 23, error="x"),
+    ]
+    events = [[Disturbance("power", 10, 19, ["n2"])], [Disturbance(name, 20, 60, ["n2"])]]
+    (line,) = unexcused_outages(Records(Ledger(requests), events=events))
+    assert "during planned work" in line
+
+
+@pytest.mark.parametrize(
+    ("service", "waited_s", "count"),
+    [("wiki", 59, 0), ("wiki", 61, 1), ("cms", 7, 0), ("cms", 9, 1)],
+)
+def test_a_release_may_let_requests_wait_only_if_it_stops_first(service, waited_s, count):
+    requests = [
+        Request(service, "a", at, at + s, {"node": "n2"}) for at, s in ((8, 1), (11, waited_s))
+    ]
+    events = [[Disturbance("deploy", 10, 80, program=service)]]
+    assert len(list(unexcused_outages(Records(Ledger(requests), events=events)))) == count
+
+
+@pytest.mark.parametrize(
+    ("rows", "keys", "found"),
+    [
+        (["a"], "1", ([], [])),
+        ([], "1", (["cms"], [])),
+        (["a"], "", (["cart"], [])),
+        (["a", "a"], "1", ([], ["cms"])),
+        (["a"], "12", ([], ["a"])),
+    ],
+)
+def test_no_announcement_excuses_a_row_or_a_payment(rows, keys, found):
+    records = Records(
+        Ledger(Request(service, "a", 9, 10, {}) for service in ("cms", "cart")),
+        rows=rows,
+        payments={("a", key) for key in keys},
+        losses={Period(service, 0, 20) for service in ("cms", "cart")},
+        kept_at=1e3,
+    )
+    lost, twice = ([line.split()[0] for line in JUDGES[x](records)] for x in ("lost", "twice"))
+    assert (lost, twice) == found
+
+
 @pytest.mark.parametrize(("failures", "count"), [(10, 0), (11, 1)])
 def test_the_short_outages_of_one_event_add_up(failures, count):
     records = Records(events=[[Disturbance("disk", 0, 60, ["n2"])]])
@@ -166,7 +252,7 @@ def test_the_short_outages_of_one_event_add_up(failures, count):
     assert len(list(unexcused_outages(records))) == count
 
 
-@pytest.mark.parametrize(("name", "count"), [("drain", 1), ("power", 0)])
+@pytest.mark.parametrize(("name", "count"), [("reboot", 1), ("power", 0)])
 def test_a_planned_move_excuses_no_series_of_refusals(name, count):
     refused = [Request("wiki", "b", at, at + 0.1, error="502") for at in range(11, 15)]
     requests = [answered(9.0, node="n2"), *refused]

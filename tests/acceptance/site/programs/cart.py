@@ -1,5 +1,7 @@
-"""A keyed agent that keeps tokens. The imported ones have entries instead."""
+"""A keyed agent that pays for each token in a durable turn, and keeps it. The imported ones have
+entries instead."""
 
+import asyncio
 import hashlib
 import os
 
@@ -10,6 +12,17 @@ import muster
 RELEASE = "RELEASE"
 
 
+def transfer(token: str, key: str) -> None:
+    """The bank is outside the hosts. It takes the money once for each key."""
+    with open("/shared/ledger/payments", "a") as ledger:
+        ledger.write(f"{token} {key}\n")
+
+
+async def pay(token: str) -> None:
+    transfer(token, muster.step_key())
+    await asyncio.sleep(0.2)  # the money is gone, and the agent does not know it yet
+
+
 class State(msgspec.Struct):
     tokens: list[str] = []
 
@@ -18,8 +31,9 @@ class Cart(muster.Agent):
     keyed = True
     state: State
 
-    @muster.action
-    def add(self, token: str) -> dict[str, str]:
+    @muster.action(durable=True)
+    async def add(self, token: str) -> dict[str, str]:
+        await muster.step("pay", pay, token)
         self.state.tokens.append(token)
         return {"program": os.environ["MUSTER_PROGRAM"], "release": RELEASE, "key": self.key}
 

@@ -1,9 +1,8 @@
-"""The application of the four stacks. `POST /SERVICE/TOKEN` does one piece of work, and
+"""The application of three stacks. `POST /SERVICE/TOKEN` does one piece of work, and
 `GET /SERVICE/` lists the tokens that the service has kept.
 
-`shop` keeps them in its own PostgreSQL, `orders` in the PostgreSQL cluster, and `wiki` in a file.
-`front` passes them on to the agents, the queue and the pool. The release `sick` serves, but fails
-its health check.
+`shop` keeps them in its own PostgreSQL, and `wiki` in a file. `front` passes them on to the agents,
+the queue and the pool. The release `sick` serves, but fails its health check.
 """
 
 import functools
@@ -29,7 +28,7 @@ LARGE_BYTES = 1_000_000
 class Shop:
     """It starts without its database, as most web applications do."""
 
-    url = os.environ.get("DATABASE_URL", "postgresql://postgres@db")
+    url = "postgresql://postgres@db"
 
     def sql(self, query, *values):
         import psycopg2
@@ -49,14 +48,6 @@ class Shop:
 
     def get_shop(self):
         return [token for (token,) in self.sql("select token from tokens")]
-
-
-class Orders(Shop):
-    def post_orders(self, token):
-        self.sql("insert into tokens values (%s)", token)
-        return {}
-
-    get_orders = Shop.get_shop
 
 
 class Wiki:
@@ -153,9 +144,9 @@ def beat():
 
 
 if __name__ == "__main__":
-    if PROGRAM != "orders":  # a Compose project cannot write to a directory of its host
-        threading.Thread(target=beat, daemon=True).start()
+    threading.Thread(target=beat, daemon=True).start()
     with ThreadingHTTPServer(("", 8000), Handler) as server:
-        server.app = {"shop": Shop, "orders": Orders, "wiki": Wiki, "front": Front}[PROGRAM]()
+        server.daemon_threads = False  # it finishes its requests, as production servers do
+        server.app = {"shop": Shop, "wiki": Wiki, "front": Front}[PROGRAM]()
         signal.signal(signal.SIGTERM, lambda *_: threading.Thread(target=server.shutdown).start())
         server.serve_forever()
