@@ -1,4 +1,4 @@
-"""Install muster outside the checkout, as developers do, and run a program, an agent and a pool.
+"""Install muster outside the checkout, and run a program, an agent, a durable turn and a pool.
 
 The dependencies are the newest of the index, not those of the lock. Both sources have the last
 commit, without uncommitted changes. The variable PYTHONS can name other versions of Python.
@@ -37,6 +37,10 @@ muster run counter.py --prefer n1
 test "$(muster call counter add amount=3)" = 3
 muster move counter --to n3
 test "$(python -W error -c "$CLIENT")" = 4
+echo "$SHOP" >shop.py
+muster run shop.py
+test "$(muster call shop order ledger="$PWD/ledger")" = 2
+test "$(cat ledger)" = "pay ship ship "
 mkdir project && cd project
 echo 'def square(number): return number * number' >arithmetic.py
 muster run --pool . --name pool
@@ -51,6 +55,27 @@ import muster
 assert muster.__file__.startswith(sys.prefix), muster.__file__
 with muster.Client() as cluster:
     print(cluster.agent("counter").call("add"))
+"""
+
+SHOP = """
+import muster
+
+def note(ledger, word):
+    with open(ledger, "a+") as file:
+        file.write(f"{word} ")
+        file.seek(0)
+        return file.read().count(word)
+
+async def ship(ledger):
+    if (attempts := note(ledger, "ship")) == 1:
+        raise ConnectionError("the carrier is away")
+    return attempts
+
+class Shop(muster.Agent):
+    @muster.action(durable=True, retries=1)
+    async def order(self, ledger: str) -> int:
+        await muster.step("pay", note, ledger, "pay")
+        return await muster.step("ship", ship, ledger)
 """
 
 POOL_CLIENT = """
@@ -87,6 +112,7 @@ def test_a_new_environment_works(tmp_path, sources, version, installer, source):
         "NETWORK": f"127.93.{secrets.randbelow(256)}",  # another check may run this test, too
         "MUSTER_SOCKET": f"{tmp_path}/cluster/n2/muster.sock",
         "CLIENT": CLIENT,
+        "SHOP": SHOP,
         "POOL_CLIENT": POOL_CLIENT,
     }
     subprocess.run(["sh", "-exc", SESSION], cwd=tmp_path, env=environ, check=True)

@@ -7,6 +7,8 @@ import sys
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from muster.runtime._saved_form import SavedForm, saved_arguments
 from muster_protocol.agents.state import SavedState, SavedTimer
 from muster_protocol.base.wire.framing import encode
@@ -49,6 +51,7 @@ print(f"{agent.action('remind').validate(saved.timers[0].params, allow_unknown=F
 """Code of that release: it loads the state, an entry and the argument of a planned action."""
 
 
+@pytest.mark.slow
 def test_the_previous_release_reads_saved_offsets(previous: Path) -> None:
     names: dict[str, Any] = {}
     exec(compile(AGENT, "orders.py", "exec", dont_inherit=True), names)  # both releases run it

@@ -27,6 +27,7 @@ def printed_by(release: Path, data: bytes, expression: str) -> str:
     return subprocess.check_output(command, input=data, env=environment(release)).decode().strip()
 
 
+@pytest.mark.slow
 def test_an_earlier_pool_runs_a_function_with_a_generator(before_blobs: Path) -> None:
     rng = random.Random(1)
     [data], _ = pickled_input(lambda: -rng.random(), "", GeneratorIds())

@@ -52,6 +52,7 @@ def moved_to(before_roles: Path, host: QueueHost) -> Iterator[list[tuple[str, st
     host.fail_over()
 
 
+@pytest.mark.slow
 def test_a_batch_outlives_a_move_to_release_0_3_which_gives_none(before_roles: Path) -> None:
     host = QueueHost(muster.Queue)
     queue = Consumer(host).queue("mails")

@@ -27,6 +27,7 @@ def public() -> list[str]:
 def test_the_promised_internal_names_are_frozen() -> None:
     """If this fails, restore the lines of `promises.txt`. Do not change the numbers."""
     handles = (
+        "muster.client._requests.AsyncRequest",
         "muster.client.agents.AsyncAgentOf",
         "muster.client.batches.futures.PicklingExecutor",
         "muster.client.typed.",

@@ -288,6 +288,7 @@ def test_d30_commands_of_some_sizes_raise_half_way(stock: Stock) -> None:
     voters.settle()
 
 
+@pytest.mark.slow
 @deviation(
     31,
     stock="sends 10 MiB before the follower answers once",

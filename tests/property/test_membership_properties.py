@@ -116,6 +116,7 @@ def test_merge_is_associative(first: Member, second: Member, third: Member) -> N
     assert merge(merge(first, second), third) == merge(first, merge(second, third))
 
 
+@pytest.mark.slow
 @given(members, members)
 def test_merge_is_idempotent(left: Member, right: Member) -> None:
     merged = merge(left, right)

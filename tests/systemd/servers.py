@@ -19,7 +19,7 @@ MIRRORED: Final = (
     *("podman", "runc", "netavark", "aardvark-dns", "catatonit", "iptables", "nftables"),
     *("caddy", "haproxy", "patroni", "postgresql", "pgbackrest", "ca-certificates", "tzdata"),
     *("make", "gcc", "libc6-dev", "python3-venv", "wireguard-tools", "nginx", "ufw"),
-    "python3-etcd",
+    *("python3-etcd", "btrfs-progs"),
 )
 """The lab's containers need runc, which apt takes because the mirror lacks crun."""
 
@@ -68,6 +68,8 @@ class Laptop:
     """It has installed the wheel with pip, and has no PostgreSQL. `servers` boot again after a
     `reboot`."""
 
+    is_up = True
+
     def __init__(self, lab):
         self._lab = lab
         self.servers = []
@@ -95,11 +97,14 @@ class Laptop:
         """New servers, whose host keys it knows."""
         cluster = self._lab.booted(names, system=system, **({"package": False} | options))
         for server in cluster:
-            self.trust(server)
-            if system is EQUIPPED:
-                server.run("pg_dropcluster 15 main")
+            self.prepare(server, system)
         self.servers += cluster
         return cluster
+
+    def prepare(self, server, system):
+        self.trust(server)
+        if system is EQUIPPED:
+            server.run("pg_dropcluster 15 main")
 
     def trust(self, server):
         key = self.host.read("/root/.ssh/id_ed25519.pub")
