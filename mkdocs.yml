@@ -46,8 +46,10 @@ nav:
       - Two sites: docs/start/two-sites.md
       - Production checklist: docs/start/production-checklist.md
   - Run programs:
-      - Services ★: docs/programs/services.md
+      - Compose projects ★: docs/programs/compose-projects.md
+      - PostgreSQL ★: docs/programs/postgresql.md
       - Deployments ★: docs/programs/deployments.md
+      - Services: docs/programs/services.md
       - Placement: docs/programs/placement.md
       - GPUs: docs/programs/gpus.md
       - Jobs: docs/programs/jobs.md
@@ -55,17 +57,15 @@ nav:
       - Artifacts: docs/programs/artifacts.md
       - Groups: docs/programs/groups.md
       - Exec: docs/programs/exec.md
-      - Compose projects: docs/programs/compose-projects.md
       - Compose files: docs/programs/compose-files.md
       - Replicas: docs/programs/replicas.md
       - Routes: docs/programs/routes.md
-      - Volumes ★: docs/programs/volumes.md
+      - Volumes: docs/programs/volumes.md
       - Large volumes: docs/programs/large-volumes.md
       - Snapshots: docs/programs/snapshots.md
       - Change a volume's engine: docs/programs/conversion.md
       - DNS names: docs/programs/dns-names.md
       - Resolvers and proxies: docs/programs/resolvers-and-proxies.md
-      - PostgreSQL: docs/programs/postgresql.md
   - Write Python:
       - Write an agent: docs/python/write-an-agent.md
       - Agent state: docs/python/agent-state.md
@@ -114,8 +114,8 @@ nav:
       - Discovery: docs/operating/discovery.md
       - Upgrade: docs/operating/upgrade.md
       - Monitoring: docs/operating/monitoring.md
-      - Requests and logs: docs/operating/requests.md
-      - Alerts ★: docs/operating/alerts.md
+      - Requests and logs ★: docs/operating/requests.md
+      - Alerts: docs/operating/alerts.md
       - Host health: docs/operating/host-health.md
       - Backup ★: docs/operating/backup.md
       - Network partitions: docs/operating/network-partitions.md

@@ -137,6 +137,14 @@ def test_two_sites_shows_the_file_of_its_example() -> None:
     assert (ROOT / "examples/two-sites" / name).read_text(encoding="utf-8") == shown
 
 
+def test_the_guides_stay_short() -> None:
+    """Words count as in `wc -w`. STYLE.md says what belongs in the reference instead."""
+    folders = ("start", "programs", "python", "operating")
+    guides = [page for folder in folders for page in (DOCS / folder).glob("*.md")]
+    assert len(guides) > 50
+    assert sum(len(page.read_text(encoding="utf-8").split()) for page in guides) <= 42_000
+
+
 def test_no_example_kills_processes_by_a_pattern() -> None:
     assert [page for page in PAGES if re.search(r"\b(pkill|killall)\b", page.read_text())] == []
 

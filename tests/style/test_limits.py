@@ -152,7 +152,11 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
         "`discovery.exec` command": [daemon("membership.discovery.sources.exec:COMMAND_TIMEOUT_S"),
                                      daemon("membership.discovery.sources.exec:SEARCH_INTERVAL_S")],
         "`alerts.command`": [daemon("health.alerts.command:COMMAND_TIMEOUT_S")],
+        "output of a command from the settings": [daemon("base.operator_commands:LINGER_S")],
         "alerts are grouped for": [protocol("health.alert_policy:GROUP_WAIT_S")],
+        "a new leader waits to see an earlier problem again": [
+            protocol("health.alert_policy:CONFIRM_TIMEOUT_S"),
+            protocol("health.alert_policy:CONFIRM_MEMBER_S")],
         "retry of an undelivered alert": [protocol("health.alert_policy:BACKOFF_S"),
                                           protocol("health.alert_policy:BACKOFF_MAX_S")],
         "check in `[health.checks]`": [daemon("health.monitor.checks:CHECK_TIMEOUT_S"),
@@ -272,6 +276,8 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
             daemon("worker.output.job_output:READER_TIMEOUT_S")],
         "fencing command": [
             CONFIG.fencing.within_s, protocol("scheduler.fencing:RETRY_INTERVAL_S")],
+        "the interface of a floating address has no link": [
+            daemon("worker.host.held_addresses:LINK_TIMEOUT_S")],
         "TTL of DNS answers": [daemon("scheduler.names.server:TTL_S")],
         "DNS answers without a leader": [leases.EXPIRY_TIMEOUT_S],
         "`muster rebalance` skips a program that moved or failed": [
@@ -308,6 +314,9 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
             drains.COMMITS_TIMEOUT_S],
         "`muster drain` waits for a copy of a blob": [
             daemon("scheduler.commands.drained_blobs:BLOB_TIMEOUT_S")],
+        "`muster forget` waits until a host counts as failed": [
+            daemon("membership.commands.members:FAILURE_TIMEOUT_S")],
+        "`muster hosts` waits for a host and its programs": [daemon("hosts.commands.hosts:WAIT_S")],
         "`muster postgres` waits for the checks of the hosts": [
             daemon("postgres.commands.creating:CHECK_TIMEOUT_S")],
         "`muster postgres` waits for its servers": [
@@ -374,6 +383,7 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
                                    protocol("agents.traces:TRACEBACK_BYTES_MAX"),
                                    protocol("agents.jobs:ERROR_BYTES_MAX")],
         "key of an agent or an entry": [protocol("programs.agent_names:KEY_BYTES_MAX")],
+        "fields in a query": [protocol("control.states:CONDITIONS_MAX")],
         "code": [artifacts.CODE_BYTES_MAX],
         "pushed images, their different layers, and artifacts of a version": [artifacts.BLOBS_MAX],
         "artifacts of a program": [artifacts.ARTIFACTS_MAX,
