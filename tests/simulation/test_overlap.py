@@ -117,6 +117,39 @@ def test_replicas_switch_one_after_the_other_and_migrate_once(make_site):
     assert starts == ["start migrate 2", "start app 2", "start migrate 3", *each_host * 3]
 
 
+def fail_over_slowly(site, step):
+    """Returns when version 2, which needs 15 s for its start, has reached this step elsewhere."""
+    assert site.apply(2, app="good 15").code == 0
+    site.run(10.0)
+    site.observe()
+    hosts = site.hosts
+    hosts.reboot(site.home(), 10_000.0)
+    hosts.heap.run_until(hosts.heap.now + 120.0, lambda: step in hosts.ledger)
+    assert step in site.observe()[1]
+
+
+@pytest.mark.parametrize("step", ["start db 0", "start migrate 2", "start app 2"])
+def test_a_bad_release_does_not_prolong_a_failover(make_site, step):
+    site = make_site(VOLUME)
+    fail_over_slowly(site, step)
+    done = site.apply(3, app="hangs 0")
+    assert done.code == 1
+    assert "rolled back" in done.stderr
+    answers, ledger = site.observe()
+    assert answers == [None, "2"]
+    assert "end app 2" not in ledger
+    site.assert_only(2)
+
+
+def test_a_fix_does_not_wait_for_a_good_version_that_crashes_in_its_failover(make_site):
+    site = make_site(VOLUME)
+    fail_over_slowly(site, "start db 0")
+    site.hosts.crashing = "2"
+    assert site.apply(3).code == 0
+    assert site.observe()[1].count("start app 2") <= 2
+    site.assert_only(3)
+
+
 STEPS = ("", "start migrate 2", "start app 2", "end worker 1", "start worker 2", "end app 1")
 BLAMED_THE_NEXT_RELEASE = 47, 133, 210
 

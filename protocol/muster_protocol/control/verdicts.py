@@ -15,7 +15,7 @@ from typing import Literal, NamedTuple
 from muster_protocol.control.programs import InstanceRow, ProgramRow, RolloutRow
 from muster_protocol.programs.overlap import Role
 from muster_protocol.programs.postgres.declaration import is_database_address
-from muster_protocol.programs.reasons import Code, code_of
+from muster_protocol.programs.reasons import LIMITED_WAITS, Code, code_of
 from muster_protocol.programs.rollouts import UP_S
 from muster_protocol.programs.side_members import side_members
 from muster_protocol.programs.workloads import is_agent
@@ -76,7 +76,7 @@ def is_under_way(row: ProgramRow, instance: InstanceRow) -> bool:
         instance.state in ("starting", "stopping")
         or instance.is_leaving
         or (instance.state == "waiting" and not instance.note)
-        or code in (Code.UNRESPONSIVE, Code.AWAITS_MIGRATION, Code.AWAITS_RUN, Code.AWAITS_SWITCH)
+        or code in (Code.UNRESPONSIVE, Code.AWAITS_RUN, *LIMITED_WAITS)
         or (code is Code.NO_OTHER_HOST and is_database_address(row.program))
         or step_of(instance.reason) is not None
     )

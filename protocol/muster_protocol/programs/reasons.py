@@ -72,6 +72,7 @@ class Code(enum.StrEnum):
     AWAITS_RUN = "awaits-run"
     AWAITS_MIGRATION = "awaits-migration"
     AWAITS_SWITCH = "awaits-switch"
+    AWAITS_START = "awaits-start"
     AWAITS_HEALTH = "awaits-health"
     UNHEALTHY = "unhealthy"
     MEMBER_RESTARTS = "member-restarts"
@@ -99,6 +100,8 @@ class Code(enum.StrEnum):
 
 
 LOADS: Final = (Code.LOADING, Code.BUILDING)
+LIMITED_WAITS: Final = (Code.AWAITS_MIGRATION, Code.AWAITS_SWITCH, Code.AWAITS_START)
+"""The leader ends these waits after a deadline, so a command needs none of its own."""
 FAILED_BUILDS: Final = (Code.BUILD_FAILED, Code.FETCH_FAILED)
 FAILED_LOADS: Final = (Code.LOAD_FAILED, Code.LOAD_CRASHED)
 _KNOWN: Final = {code.value: code for code in Code}

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from muster_protocol.programs.exchange import InstanceState, MemberPhase, MemberState, Phase
 from muster_protocol.programs.reasons import Code, Reason
-from muster_protocol.programs.rollouts import migration_wait_s
+from muster_protocol.programs.rollouts import deadline_s, migration_wait_s
 from muster_protocol.programs.wording import say
 from muster_protocol.scheduler.decision import Decision
 from muster_protocol.scheduler.stored import InstanceKey
@@ -29,6 +29,22 @@ def why_release_goes_first(decision: Decision, instance: InstanceKey) -> Reason:
     is_ordered = rollout.overlaps and decision.allocation(instance).version == rollout.version
     is_pending = bool(state.candidates) or state.version < rollout.version
     return say(Code.AWAITS_SWITCH) if rollout.state == "trial" and is_ordered and is_pending else ""
+
+
+def why_start_goes_first(decision: Decision, instance: InstanceKey) -> Reason:
+    """Why an overlapping release waits for the start of the good version; "" if it need not.
+    Otherwise it would replace the starting members, and a bad release would prolong the outage."""
+    rollout = decision.rollouts.get(instance[0])
+    state = decision.state(instance)
+    if rollout is None or rollout.good is None or not (rollout.is_new and rollout.overlaps):
+        return ""
+    allocation = decision.allocation(instance)
+    if state is None or state.phase is not Phase.STARTING or allocation.failures:
+        return ""
+    is_failing = any(each.failures or each.phase is MemberPhase.FAILED for each in state.members)
+    is_late = state.age_s > deadline_s(rollout.good)
+    is_good = allocation.version in rollout.good_versions
+    return say(Code.AWAITS_START) if is_good and not (is_failing or is_late) else ""
 
 
 def why_migration_goes_first(

@@ -38,7 +38,11 @@ from muster_protocol.scheduler.gpus import is_busy
 from muster_protocol.scheduler.kinds import kind_of
 from muster_protocol.scheduler.member_runs import decide_runs, why_run_goes_first
 from muster_protocol.scheduler.member_updates import MemberUpdate, update_of
-from muster_protocol.scheduler.migrations import why_migration_goes_first, why_release_goes_first
+from muster_protocol.scheduler.migrations import (
+    why_migration_goes_first,
+    why_release_goes_first,
+    why_start_goes_first,
+)
 from muster_protocol.scheduler.placement import Choice, is_awaited, is_refusal
 from muster_protocol.scheduler.starting_hosts import HOST_START_TIMEOUT_S
 from muster_protocol.scheduler.stored import InstanceKey
@@ -327,6 +331,7 @@ class Plan:
         elif reason := (
             self._why_still_listed(instance[0], own.node)
             or why_run_goes_first(decision, instance, update.members)
+            or why_start_goes_first(decision, instance)
             or why_migration_goes_first(decision, instance, in_place=True)
         ):
             decision.notes[instance] = reason

@@ -16,7 +16,7 @@ import msgspec
 from muster.control.cli import render
 from muster_protocol.programs.overlap import Role, member_in
 from muster_protocol.programs.postgres.declaration import is_database, is_database_address
-from muster_protocol.programs.reasons import Code, code_of, detail_of
+from muster_protocol.programs.reasons import LIMITED_WAITS, Code, code_of, detail_of
 from muster_protocol.programs.rollouts import UP_S, deadline_s
 from muster_protocol.scheduler.overview import SLOW_STOP_S
 from muster_protocol.scheduler.progress_notes import step_of
@@ -118,8 +118,7 @@ def activity_of(row: ProgramRow, instance: InstanceRow) -> Activity | None:
 def _noted(row: ProgramRow, instance: InstanceRow) -> Activity | None:
     """The activity that the note of an instance reports, or else its members."""
     name = row.name
-    if code_of(instance.reason) in (Code.AWAITS_MIGRATION, Code.AWAITS_SWITCH):
-        # The leader limits this wait.
+    if code_of(instance.reason) in LIMITED_WAITS:
         return Activity(name=name, text=instance.note, timeout_s=math.inf)
     if code_of(instance.reason) is Code.AWAITS_RUN:
         # A run that takes longer than the time until the next one may have hung.
