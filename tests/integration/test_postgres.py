@@ -284,6 +284,30 @@ def test_a_subscriber_does_not_confirm_commits_in_place_of_a_standby(hosts: Loca
     wait_for(lambda: sql(streams) == "1", 60, "the subscriber does not return")
 
 
+def test_a_database_without_synchronous_mode_is_operated_as_usual(hosts: LocalCluster) -> None:
+    muster = functools.partial(run_muster, hosts)
+
+    def row() -> dict:
+        return json.loads(muster("--json postgres status"))["databases"][0]
+
+    def sql(statement: str) -> str:
+        return muster("postgres psql db -- shop -Atq -c", statement).strip()
+
+    muster("postgres create db")
+    muster("postgres ctl db -- edit-config --force --set synchronous_mode=false")
+    wait_for(lambda: "may lose commits" in muster("postgres status"), 60, "it is not applied")
+    muster("postgres add db shop --for web")
+    muster("postgres add db shop --for web --new-password")
+    sql("CREATE TABLE orders AS SELECT 1 AS id")
+    first = row()["primary"]
+    muster("postgres switchover db")
+    second = row()["primary"]
+    sql("INSERT INTO orders VALUES (2)")
+    muster(f"drain {second}")
+    assert first != second != row()["primary"]
+    assert sql("SELECT sum(id) FROM orders") == "3"
+
+
 def test_a_database_repairs_or_reports_what_patroni_overlooks(hosts: LocalCluster) -> None:
     muster = functools.partial(run_muster, hosts)
 

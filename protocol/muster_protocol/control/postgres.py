@@ -75,7 +75,7 @@ class ArchiveRow(Result, frozen=True, kw_only=True):
 
 
 class DatabaseRow(Result, frozen=True, kw_only=True):
-    """One database. `primary`: its host, or "". `is_writable`: it has a synchronous standby, too.
+    """One database. `primary`: its host, or "". `is_writable`: no commit waits for a standby.
     `needs_recovery`: it is not decided with which data it goes on. `is_restoring`: it waits for
     those of a backup. `problems`: the next step for each. `new_passwords`: the users whose password
     is being changed. `sets_passwords`: the cluster does that without the help of the caller.

@@ -10,6 +10,7 @@ from muster_protocol.programs.postgres.declaration import belongs_to_database, i
 from muster_protocol.programs.postgres.generations import Database, Report, founding
 from muster_protocol.programs.postgres.proxies import entry_in, proxy_name
 from muster_protocol.programs.postgres.servers import (
+    accepts_commits,
     closed_ports,
     primary_of,
     standbys_of,
@@ -223,6 +224,10 @@ def _of_servers(name: str, reports: Mapping[str, Report]) -> Iterator[Finding]:
     if any(each.is_paused for each in reports.values()):
         text = f"{subject} does not fail over, because Patroni is paused"
         yield "patroni", Severity.WARNING, text, f"muster postgres ctl {name} resume"
+    elif accepts_commits(reports) and "synchronous" not in standbys_of(reports).values():
+        text = f"{subject} commits without a synchronous standby, so a failover may lose commits"
+        fix = f"{_edit_config(name)}: synchronous_mode and synchronous_mode_strict"
+        yield "patroni", Severity.INFO, text, fix
     if low := sorted(host for host, each in reports.items() if each.is_disk_low):
         text = f"the disk of {subject} is almost full on {', '.join(low)}"
         fix = "free space, but never delete files in pg_wal"
@@ -277,7 +282,7 @@ def findings(overview: Overview, name: str, names: Names) -> Iterator[Finding]:
         text = f"{subject} has no synchronous standby, and a replication client of {user} confirms"
         text += " its commits: they would be lost with the primary's disk"
         yield NO_COMMITS, Severity.ERROR, text, f"stop that client to make commits wait; {cure}"
-    elif "synchronous" not in standbys.values():
+    elif not accepts_commits(reports):
         text = f"{subject} has no synchronous standby: commits wait{_first_fault(reports)}"
         yield NO_COMMITS, Severity.ERROR, text, cure
     elif reports[primary].fault == "refuses-all":

@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from muster_protocol.programs.postgres.generations import Database, Report
-from muster_protocol.programs.postgres.servers import standbys_of
+from muster_protocol.programs.postgres.servers import accepts_commits
 from muster_protocol.programs.records import DRAINS, UNDONE_DRAINS, record_bytes
 from muster_protocol.scheduler.changes import ClusterSignal, PlannedChange
 from muster_protocol.scheduler.stored import StoredPrograms
@@ -39,7 +39,7 @@ class Servers(NamedTuple):
 
     @classmethod
     def of(cls, reports: Mapping[str, Report]) -> Servers:
-        return cls(reports.keys(), "synchronous" in standbys_of(reports).values())
+        return cls(reports.keys(), accepts_commits(reports))
 
 
 def needing(host: str, databases: Mapping[str, Servers], *, is_late: bool) -> list[str] | None:

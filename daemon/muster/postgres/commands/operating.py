@@ -99,10 +99,11 @@ def attach(args: argparse.Namespace, context: Context) -> int:
 def switchover(args: argparse.Namespace, context: Context) -> int:
     context.require("exec.start")
     row = servers.database(context, args.name)
-    if not row.is_writable:
+    standbys = {each.replication: each.node for each in row.servers}
+    successor = standbys.get("synchronous") or standbys.get("streaming")  # if that mode is off
+    if not (row.is_writable and successor):
         reason = f"{row.name} has no synchronous standby that could take over"
         raise NotDone(reason, "muster postgres status")
-    successor = next(each.node for each in row.servers if each.replication == "synchronous")
     argv = ["patronictl", "switchover", "--force", "--candidate", successor]
     if row.proxy_url:  # the checkpoint comes first, because new connections wait afterwards
         argv = ["sh", "-c", f'psql -Xqc CHECKPOINT && exec {WITHDRAWN} "$@"', "sh", *argv]

@@ -23,7 +23,12 @@ from muster_protocol.programs.postgres import urls
 from muster_protocol.programs.postgres.archives import Archive, ArchiveReport
 from muster_protocol.programs.postgres.declaration import is_database, settings_of
 from muster_protocol.programs.postgres.proxies import entry_in
-from muster_protocol.programs.postgres.servers import closed_ports, primary_of, standbys_of
+from muster_protocol.programs.postgres.servers import (
+    accepts_commits,
+    closed_ports,
+    primary_of,
+    standbys_of,
+)
 from muster_protocol.programs.records import DECODERS, PROGRAMS, SECRETS, Program, secret_key
 from muster_protocol.scheduler.databases import (
     cut_off_entries,
@@ -104,7 +109,7 @@ class DatabaseHandlers(LeaderHandlers):
             url=direct.text("USER"),
             primary=primary,
             servers=list(map(server, program.on)),
-            is_writable="synchronous" in standbys.values(),
+            is_writable=accepts_commits(reports),
             is_stopped=not program.is_wanted,
             needs_recovery=not database.generation,
             is_restoring=database.awaits_backup,

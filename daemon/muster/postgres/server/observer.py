@@ -123,6 +123,7 @@ def report_of(status: dict[str, Any], listing: Listing, place: Place) -> Report:
         timeline=status.get("timeline") or 0,
         standbys={x["application_name"]: state_of(x) for x in rows if x["usename"] == "replicator"},
         confirmed_by=next((user for user in confirming if user != "replicator"), ""),
+        commits_alone=is_primary and bool(listing.settings) and not listing.requires_standby,
         is_paused=is_paused,
         note=note,
     )

@@ -22,10 +22,16 @@ def standbys_of(reports: Mapping[str, Report]) -> dict[str, Standby]:
     return {host: state for host, state in streaming.items() if host in standbys}
 
 
+def accepts_commits(reports: Mapping[str, Report]) -> bool:
+    """Whether there is a primary whose commits do not wait for a standby to appear."""
+    primary = primary_of(reports)
+    has_standby = "synchronous" in standbys_of(reports).values()
+    return bool(primary) and (has_standby or reports[primary].commits_alone)
+
+
 def passwords_to_set(database: Database) -> dict[str, str]:
-    """The hashes that the primary has to set now, by user. Without a standby, the commit would
-    wait. `database` has only current reports."""
-    if "synchronous" not in standbys_of(database.reports).values():
+    """The hashes that the primary has to set now, by user. `database` has only current reports."""
+    if not accepts_commits(database.reports):
         return {}
     return {user: each for user, each in database.new_passwords.items() if each}
 
@@ -55,9 +61,10 @@ def why_needed(
     remaining = [each for each in current if each != host and each not in leaving]
     if len(remaining) < 2:
         left = f"only {remaining[0]}" if remaining else "none"
-        return f"the database {name} needs two current servers for commits, and would have {left}"
+        purpose = "for a failover" if reports[primary].commits_alone else "for commits"
+        return f"the database {name} needs two current servers {purpose}, and would have {left}"
     if reports[primary].is_paused:
         return f"the database {name} would not fail over, because Patroni is paused"
-    if host == primary and "synchronous" not in standbys.values():
+    if host == primary and not accepts_commits(reports):
         return f"the database {name} has no synchronous standby yet that could take over"
     return ""

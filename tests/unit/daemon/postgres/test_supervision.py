@@ -159,6 +159,20 @@ def test_a_subscriber_that_confirms_commits_is_reported(place: Place, sync_state
     assert (report.confirmed_by, report.standbys) == (user, {})
 
 
+@pytest.mark.parametrize(
+    ("keys", "is_alone"),
+    [
+        ({}, False),
+        ({"config": '{"synchronous_mode": true, "synchronous_mode_strict": true}'}, False),
+        ({"config": '{"synchronous_mode": "off", "synchronous_mode_strict": true}'}, True),
+        ({"config": '{"synchronous_mode": true}'}, True),
+    ],
+)
+def test_a_primary_commits_alone_only_if_its_known_settings_say_so(place, keys, is_alone) -> None:
+    status = {"state": "running", "role": "master", "xlog": {}}
+    assert observer.report_of(status, Listing(keys), place).commits_alone is is_alone
+
+
 def test_patroni_gets_no_port_and_its_log_keeps_the_last_error(place, monkeypatch) -> None:
     monkeypatch.setenv("PGPORT", "5442")
     script = 'echo "12:00 [7] FATAL:  port=$PGPORT" >&2; echo "LOG:  shut down" >&2; exit 3'
