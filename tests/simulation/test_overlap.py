@@ -141,6 +141,35 @@ def test_a_bad_release_does_not_prolong_a_failover(make_site, step):
     site.assert_only(2)
 
 
+@pytest.mark.parametrize("command", ["bad release", "drain", "restart"])
+def test_no_command_cuts_the_migration_of_a_group_that_has_not_reported_yet(make_site, command):
+    site = make_site(VOLUME)
+    site.run(10.0)
+    site.observe()
+    hosts = site.hosts
+    hosts.reboot(site.home(), 10_000.0)
+    hosts.heap.run_until(hosts.heap.now + 120.0, lambda: "start migrate 1" in hosts.ledger)
+    site.observe()
+    if command == "bad release":
+        assert site.apply(2, app="hangs 0").code == 1
+        assert "end app 1" not in hosts.ledger
+    else:
+        site.muster(command, hosts.names[site.home().node] if command == "drain" else "web")
+    site.assert_only(1)
+    assert "end migrate 1" in hosts.ledger
+    assert "cut migrate 1" not in hosts.ledger
+
+
+def test_a_restart_lets_a_fix_pass_a_good_version_that_is_starting(make_site):
+    site = make_site(VOLUME)
+    fail_over_slowly(site, "start app 2")
+    site.begin(3, "")
+    site.run(2.0)
+    assert "muster restart web" in site.ask("programs.list").programs[0].copies[0].note
+    assert site.muster("restart", "web").code == 0
+    assert site.observe()[0] == [None, "3"]
+
+
 def test_a_fix_does_not_wait_for_a_good_version_that_crashes_in_its_failover(make_site):
     site = make_site(VOLUME)
     fail_over_slowly(site, "start db 0")

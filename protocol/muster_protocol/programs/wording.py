@@ -61,7 +61,10 @@ SENTENCES: Final = {
         "it waits for a run; to end that: muster stop {detail} && muster start {detail}"
     ),
     Code.AWAITS_SWITCH: "it waits until its new version has got the traffic, or has failed",
-    Code.AWAITS_START: "its good version is starting, and the release begins once that serves",
+    Code.AWAITS_START: (
+        "the release waits until its good version has started; to skip that: muster restart "
+        "{detail}"
+    ),
     Code.AWAITS_MIGRATION: (
         "it waits for its running migration {member}; to interrupt that: muster stop {detail} && "
         "muster start {detail}"

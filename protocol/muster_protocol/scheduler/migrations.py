@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from muster_protocol.programs.exchange import InstanceState, MemberPhase, MemberState, Phase
 from muster_protocol.programs.reasons import Code, Reason
+from muster_protocol.programs.records import START_GRACE_S
 from muster_protocol.programs.rollouts import deadline_s, migration_wait_s
 from muster_protocol.programs.wording import say
 from muster_protocol.scheduler.decision import Decision
@@ -41,10 +42,13 @@ def why_start_goes_first(decision: Decision, instance: InstanceKey) -> Reason:
     allocation = decision.allocation(instance)
     if state is None or state.phase is not Phase.STARTING or allocation.failures:
         return ""
+    if instance in decision.previous_leaving:
+        return ""
     is_failing = any(each.failures or each.phase is MemberPhase.FAILED for each in state.members)
     is_late = state.age_s > deadline_s(rollout.good)
     is_good = allocation.version in rollout.good_versions
-    return say(Code.AWAITS_START) if is_good and not (is_failing or is_late) else ""
+    is_awaited = is_good and not (is_failing or is_late)
+    return say(Code.AWAITS_START, detail=instance[0]) if is_awaited else ""
 
 
 def why_migration_goes_first(
@@ -68,7 +72,7 @@ def why_migration_goes_first(
     if in_place and rollout is not None and is_return and rollout.overlaps:
         return ""  # the worker waits by the deadline of the version that has the migration
     state = decision.state(instance)
-    if state is None:  # its host has not reported to this leader yet
+    if state is None or _is_being_prepared(state):  # its members are not known yet
         return say(Code.CHECKING) if declared else ""
     if state.phase is Phase.STOPPING or state.age_s - state.updated_s >= migration_wait_s(program):
         return ""
@@ -84,6 +88,11 @@ def why_migration_goes_first(
         if _is_under_way(member, state):
             return say(Code.AWAITS_MIGRATION, detail=name, member=member.name)
     return ""
+
+
+def _is_being_prepared(state: InstanceState) -> bool:
+    """Its first member may have started since this report. One that hangs there is not awaited."""
+    return state.phase is Phase.STARTING and not state.members and state.age_s < START_GRACE_S
 
 
 def _newest(decision: Decision, name: str) -> int:

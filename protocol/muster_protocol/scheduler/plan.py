@@ -321,6 +321,9 @@ class Plan:
             return False
         if decision.state(instance) is None:
             return True  # its host has not reported to this leader yet
+        if note := why_start_goes_first(decision, instance):
+            decision.notes[instance] = note
+            return True
         update = update_of(decision, instance, program)
         choices = self.choices(instance, allocation)
         own = next((each for each in choices if each.node == allocation.node), None)
@@ -331,7 +334,6 @@ class Plan:
         elif reason := (
             self._why_still_listed(instance[0], own.node)
             or why_run_goes_first(decision, instance, update.members)
-            or why_start_goes_first(decision, instance)
             or why_migration_goes_first(decision, instance, in_place=True)
         ):
             decision.notes[instance] = reason
