@@ -97,7 +97,8 @@ class Replacement:
     def _check(self, databases: list[str]) -> None:
         if (served := self._served()) and self.setup.plan.withholds_postgres(self.new):
             reason = f"{self.new} has its own PostgreSQL, so it cannot take over {served[0]}"
-            raise NotDone(reason, "repeat this on a terminal and without --yes, which asks you")
+            ask = "repeat this on a terminal and without --yes, which asks you"
+            raise NotDone(reason, f"{ask}, unless the hosts file has allow_postgres = false for it")
         for name in self._unreplicated() if self._is_alive else ():
             reason = f"only {self._old} has the volume of {name}"
             raise NotDone(reason, f"muster move {name} --to HOST, or: muster rm {name}")
