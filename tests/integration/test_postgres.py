@@ -308,6 +308,31 @@ def test_a_database_without_synchronous_mode_is_operated_as_usual(hosts: LocalCl
     assert sql("SELECT sum(id) FROM orders") == "3"
 
 
+def test_the_status_agrees_with_postgresql_when_an_operator_allows_commits(hosts: LocalCluster):
+    """Both standbys are away. Some versions of Patroni ignore the end of strict mode then."""
+    muster = functools.partial(run_muster, hosts)
+
+    def row():
+        with hosts.nodes[1].client() as client:
+            return client.call("postgres.list", name="db").databases[0]
+
+    def awaited() -> str:
+        return muster("postgres psql db -- -Atqc", "SHOW synchronous_standby_names").strip()
+
+    muster("postgres create db")
+    primary = row().primary
+    for node in (each for each in hosts.nodes if each.name != primary):
+        node.worker.terminate()
+    wait_for(lambda: awaited() == "*", 120, "a standby stays")
+    edit = "postgres ctl db -- edit-config --force --set synchronous_mode_strict=false"
+    muster(edit, "--set", "postgresql.pg_hba=[x]")  # the status shows when it has seen this
+    wait_for(lambda: any("pg_hba" in x.note for x in row().servers), 60, "it is not seen")
+    wait_for(lambda: row().is_writable != bool(awaited()), 60, "the status is wrong")
+    muster("postgres ctl db -- edit-config --force --set synchronous_mode=false")
+    wait_for(lambda: row().is_writable, 60, "commits still wait")
+    muster("postgres psql db -- -c", "CREATE TABLE alone ()")
+
+
 def test_a_database_repairs_or_reports_what_patroni_overlooks(hosts: LocalCluster) -> None:
     muster = functools.partial(run_muster, hosts)
 

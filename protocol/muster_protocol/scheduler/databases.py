@@ -226,7 +226,7 @@ def _of_servers(name: str, reports: Mapping[str, Report]) -> Iterator[Finding]:
         yield "patroni", Severity.WARNING, text, f"muster postgres ctl {name} resume"
     elif accepts_commits(reports) and "synchronous" not in standbys_of(reports).values():
         text = f"{subject} commits without a synchronous standby, so a failover may lose commits"
-        fix = f"{_edit_config(name)}: synchronous_mode and synchronous_mode_strict"
+        fix = f"{_edit_config(name)}: synchronous_mode, or maximum_lag_on_failover as a limit"
         yield "patroni", Severity.INFO, text, fix
     if low := sorted(host for host, each in reports.items() if each.is_disk_low):
         text = f"the disk of {subject} is almost full on {', '.join(low)}"

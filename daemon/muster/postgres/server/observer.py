@@ -29,6 +29,9 @@ LIMIT_OPTION: Final = (
 )
 """Patroni passes these settings on PostgreSQL's command line."""
 
+STANDBY_NAMES: Final = rb"(?m)^synchronous_standby_names = '[^']"
+"""Patroni writes this line while commits wait for a standby."""
+
 
 class Observer:
     """A client of Patroni's REST API."""
@@ -93,6 +96,16 @@ def _restart_note(place: Place, listing: Listing) -> str:
     return NEEDS_RESTART
 
 
+def _commits_alone(place: Place, listing: Listing, standbys: dict[str, Standby]) -> bool:
+    """Whether a primary neither waits for a standby, nor is about to choose one. The settings do
+    not show that: after strict mode has ended, Patroni may leave commits waiting for any one."""
+    if not listing.settings or listing.requires_standby:
+        return False
+    if listing.is_synchronous and "streaming" in standbys.values():
+        return False
+    return not re.search(STANDBY_NAMES, (place.data / "postgresql.conf").read_bytes())
+
+
 def report_of(status: dict[str, Any], listing: Listing, place: Place) -> Report:
     """`status`: Patroni's reply. A standby counts as synchronous once Patroni would promote it.
     Errors: OSError."""
@@ -116,14 +129,15 @@ def report_of(status: dict[str, Any], listing: Listing, place: Place) -> Report:
     note = OWN_HBA if is_primary and listing.of_postgresql("pg_hba") else ""
     if status.get("pending_restart"):
         note = _restart_note(place, listing) if is_primary else NEEDS_RESTART
+    standbys = {x["application_name"]: state_of(x) for x in rows if x["usename"] == "replicator"}
     confirming = (x["usename"] for x in rows if x["sync_state"] in ("sync", "quorum"))
     return Report(
         role="primary" if is_primary else "standby",
         generation=generation,
         timeline=status.get("timeline") or 0,
-        standbys={x["application_name"]: state_of(x) for x in rows if x["usename"] == "replicator"},
+        standbys=standbys,
         confirmed_by=next((user for user in confirming if user != "replicator"), ""),
-        commits_alone=is_primary and bool(listing.settings) and not listing.requires_standby,
+        commits_alone=is_primary and _commits_alone(place, listing, standbys),
         is_paused=is_paused,
         note=note,
     )

@@ -24,8 +24,8 @@ SELECT 'ALTER ROLE "{user}" PASSWORD ''{verifier}'''
 
 
 def set_new_passwords(client: Client, name: str, verifiers: Mapping[str, str]) -> None:
-    """`name`: that of the database. This confirms only what a standby has, too, so a failover
-    cannot undo it. Errors: MusterError, OSError."""
+    """`name`: that of the database. In synchronous mode, this confirms only what a standby has,
+    too, so a failover cannot undo it. Errors: MusterError, OSError."""
     changes = (SET_VERIFIER.format(user=x, verifier=each) for x, each in verifiers.items())
     run_sql(f"{BEGIN}{''.join(changes)}COMMIT;")
     client.call("patroni.confirm", name=name, verifiers=verifiers)

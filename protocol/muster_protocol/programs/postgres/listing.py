@@ -50,11 +50,14 @@ class Listing(msgspec.Struct, frozen=True):
         return str(self.content(CONFIG_KEY).get(setting)).lower() in ("true", "on", "yes", "1")
 
     @property
+    def is_synchronous(self) -> bool:
+        is_quorum = str(self.content(CONFIG_KEY).get("synchronous_mode")).lower() == "quorum"
+        return is_quorum or self.is_on("synchronous_mode")
+
+    @property
     def requires_standby(self) -> bool:
         """Whether commits have to wait while no standby streams."""
-        is_quorum = str(self.content(CONFIG_KEY).get("synchronous_mode")).lower() == "quorum"
-        is_synchronous = is_quorum or self.is_on("synchronous_mode")
-        return is_synchronous and self.is_on("synchronous_mode_strict")
+        return self.is_synchronous and self.is_on("synchronous_mode_strict")
 
     def of_postgresql(self, setting: str, default: object = None) -> Any:
         """A setting in the section `postgresql`."""

@@ -30,8 +30,10 @@ def accepts_commits(reports: Mapping[str, Report]) -> bool:
 
 
 def passwords_to_set(database: Database) -> dict[str, str]:
-    """The hashes that the primary has to set now, by user. `database` has only current reports."""
-    if not accepts_commits(database.reports):
+    """The hashes that the primary has to set now, by user. Without a current standby, a failover
+    would bring back the old password. `database` has only current reports."""
+    has_standby = any(each != "behind" for each in standbys_of(database.reports).values())
+    if not (has_standby and accepts_commits(database.reports)):
         return {}
     return {user: each for user, each in database.new_passwords.items() if each}
 

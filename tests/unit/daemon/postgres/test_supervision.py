@@ -38,6 +38,7 @@ def place(tmp_path: Path) -> Iterator[Place]:
         (made.data / "global").mkdir(parents=True)
         (made.data / "global/pg_control").touch()
         (made.data / MARKER).write_text("g")
+        (made.data / "postgresql.conf").touch()
         yield made
 
 
@@ -160,17 +161,24 @@ def test_a_subscriber_that_confirms_commits_is_reported(place: Place, sync_state
 
 
 @pytest.mark.parametrize(
-    ("keys", "is_alone"),
+    ("config", "names", "standbys", "is_alone"),
     [
-        ({}, False),
-        ({"config": '{"synchronous_mode": true, "synchronous_mode_strict": true}'}, False),
-        ({"config": '{"synchronous_mode": "off", "synchronous_mode_strict": true}'}, True),
-        ({"config": '{"synchronous_mode": true}'}, True),
+        ("", "", 0, False),
+        ('{"synchronous_mode": true, "synchronous_mode_strict": true}', "", 0, False),
+        ('{"synchronous_mode": "off", "synchronous_mode_strict": true}', "", 1, True),
+        ('{"synchronous_mode": true}', "", 0, True),
+        ('{"synchronous_mode": true}', "*", 0, False),
+        ('{"synchronous_mode": true}', "", 1, False),
     ],
 )
-def test_a_primary_commits_alone_only_if_its_known_settings_say_so(place, keys, is_alone) -> None:
-    status = {"state": "running", "role": "master", "xlog": {}}
-    assert observer.report_of(status, Listing(keys), place).commits_alone is is_alone
+def test_a_primary_commits_alone_only_if_it_awaits_no_standby(
+    place, config, names, standbys, is_alone
+) -> None:
+    (place.data / "postgresql.conf").write_text(f"a = '1'\nsynchronous_standby_names = '{names}'\n")
+    row = {"usename": "replicator", "application_name": "n2", "sync_state": "async"}
+    rows = [row | {"state": "streaming"}] * standbys
+    status = {"state": "running", "role": "master", "xlog": {"location": 0}, "replication": rows}
+    assert observer.report_of(status, Listing({"config": config}), place).commits_alone is is_alone
 
 
 def test_patroni_gets_no_port_and_its_log_keeps_the_last_error(place, monkeypatch) -> None:
