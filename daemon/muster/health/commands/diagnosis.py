@@ -35,7 +35,7 @@ from muster_protocol.errors import IdentityError, LocalError, MusterError
 from muster_protocol.health.problems import QUORUM
 from muster_protocol.health.sign_rules import limits_of
 from muster_protocol.store.quorum import Standing
-from muster_protocol.types import Address, parse_address
+from muster_protocol.types import Address, Severity, parse_address
 
 TIMEOUT_S: Final = 10.0
 """Time for each answer of the daemon. Its checks of the other nodes take at most 8 s
@@ -233,6 +233,9 @@ def _daemon_findings(replies: DaemonReplies, loaded: Loaded | None) -> Iterator[
             continue
         fix = "see the findings about other nodes, and muster status" if is_next else problem.next
         finding = of_problem(problem.key, problem.severity, problem.what, fix)
+        has_failed = any(each.fix and each.check == finding.check for each in peer_findings)
+        if has_failed and problem.severity == Severity.INFO and problem.key != "stopped":
+            continue  # such as a suspect member, which the check has just failed to reach
         reported.add(finding.check)
         if problem.key in ABSENCE_PROBLEMS:
             absent.update(re.split(r"[\s,:]+", f"{problem.what} {problem.next}"))

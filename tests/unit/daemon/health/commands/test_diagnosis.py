@@ -10,9 +10,19 @@ import pytest
 from muster.base.config.load import ConfigHost, EffectiveSetting, Loaded, load_config
 from muster.client.errors import SocketForbidden, TimedOut, Unreachable
 from muster.health.commands import diagnosis
-from muster_protocol.control.methods import ConfigItem, ConfigResult, ReleaseRow, UpgradeResult
+from muster.health.doctor.peer_check import TIMED_OUT
+from muster_protocol.control.methods import (
+    ConfigItem,
+    ConfigResult,
+    DiagnosisResult,
+    PeerSeen,
+    Problem,
+    ReleaseRow,
+    UpgradeResult,
+)
 from muster_protocol.errors import MusterError
-from testkit.fake_daemon import NODE
+from muster_protocol.types import Severity
+from testkit.fake_daemon import NODE, a_status
 
 SOCKET = "/run/muster/muster.sock"
 PATH = "/etc/muster/muster.toml"
@@ -34,6 +44,29 @@ def test_whether_a_daemon_runs_is_reported(
 ) -> None:
     finding = diagnosis.check_daemon(diagnosis.DaemonReplies(SOCKET, error), holder)
     assert (finding.verdict, text in finding.what) == (verdict, True)
+
+
+@pytest.mark.parametrize(
+    ("key", "severity", "verdicts"),
+    [
+        ("member", Severity.INFO, ["FAIL"]),
+        ("member", Severity.ERROR, ["FAIL"]),
+        ("stopped", Severity.INFO, ["OK"]),
+    ],
+)
+def test_an_unreachable_member_fails_once_unless_it_was_stopped(key, severity, verdicts) -> None:
+    """In its first seconds of silence, a member is only suspect."""
+    problem = Problem(what="web2 does not answer", next="ping web2", key=key, severity=severity)
+    peer = PeerSeen(address="192.0.2.2:7411", origin="member", name="web2", stream=TIMED_OUT)
+    replies = diagnosis.DaemonReplies(
+        SOCKET,
+        status=a_status(problems=[problem]),
+        diagnosis=DiagnosisResult(
+            node=NODE, peers=[peer], back="", label="", key_ids=[], settings={}, cluster=""
+        ),
+    )
+    findings = diagnosis._daemon_findings(replies, None)
+    assert [str(each.verdict) for each in findings if each.check == "tcp"] == verdicts
 
 
 def verdict(upgrade: UpgradeResult) -> str:
