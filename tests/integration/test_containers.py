@@ -255,7 +255,8 @@ def test_a_health_check_does_not_wait_for_podman_and_ends_at_its_timeout(
     leader.until(lambda renew: "sleep 999' did not end within 3 s" in repr(renew))
     (data / "hang").unlink()
     await_checks()
-    commands = [each.info["cmdline"] for each in psutil.process_iter(["cmdline"])]
+    found = (each.info for each in psutil.process_iter(["cmdline", "environ"], ad_value={}))
+    commands = [x["cmdline"] for x in found if (x["environ"] or {}).get("MUSTER_DATA") == str(data)]
     assert ["sleep", "888"] in commands
     assert ["sleep", "999"] not in commands
 

@@ -334,7 +334,7 @@ def test_the_newest_connection_of_the_daemon_counts(alone: Worker) -> None:
 def test_a_reader_follows_the_output(alone: Worker) -> None:
     leader = alone.lead()
     reader = alone.connect("logs")
-    reader.send(LogsWanted("web", last=0, follow=True))
+    reader.send(LogsWanted("web", last=3, follow=True))  # the start may overtake this request
     leader.order(run(7, "echo one; sleep 0.3; echo two; sleep 1000"))
     leader.state(7, Phase.RUNNING)
     found: list[str] = []
