@@ -284,7 +284,7 @@ def test_a_subscriber_does_not_confirm_commits_in_place_of_a_standby(hosts: Loca
     wait_for(lambda: sql(streams) == "1", 60, "the subscriber does not return")
 
 
-def test_a_database_without_synchronous_mode_is_operated_as_usual(hosts: LocalCluster) -> None:
+def test_without_synchronous_mode_a_database_serves_but_is_not_handed_over(hosts: LocalCluster):
     muster = functools.partial(run_muster, hosts)
 
     def row() -> dict:
@@ -300,12 +300,13 @@ def test_a_database_without_synchronous_mode_is_operated_as_usual(hosts: LocalCl
     muster("postgres add db shop --for web --new-password")
     sql("CREATE TABLE orders AS SELECT 1 AS id")
     first = row()["primary"]
-    muster("postgres switchover db")
-    second = row()["primary"]
-    sql("INSERT INTO orders VALUES (2)")
-    muster(f"drain {second}")
-    assert first != second != row()["primary"]
-    assert sql("SELECT sum(id) FROM orders") == "3"
+    refusal = muster("postgres switchover db", code=1)
+    cure = re.search("first run muster (.*)", refusal)[1]
+    assert cure in muster(f"drain {first} --wait 2", code=8)
+    muster(cure)
+    muster(f"drain {first}")
+    assert row()["primary"] != first
+    assert sql("SELECT id FROM orders") == "1"
 
 
 def test_the_status_agrees_with_postgresql_when_an_operator_allows_commits(hosts: LocalCluster):

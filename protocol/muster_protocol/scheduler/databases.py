@@ -12,6 +12,8 @@ from muster_protocol.programs.postgres.proxies import entry_in, proxy_name
 from muster_protocol.programs.postgres.servers import (
     accepts_commits,
     closed_ports,
+    is_asynchronous,
+    passwords_to_set,
     primary_of,
     standbys_of,
     why_needed,
@@ -175,6 +177,9 @@ def _of_late_standbys(
     host = late[0]
     logs = f"muster logs {name}"
     subject = f"the standby of the database {name} on {host}"
+    if not standbys_of(reports):
+        text = f"the database {name} has no standby, so its new commits have only one copy"
+        return "standby", Severity.WARNING, text, logs
     if set(late) <= set(drained):
         return "standby", Severity.INFO, f"{subject} is drained", f"muster undrain {host}"
     report = reports.get(host)
@@ -224,9 +229,9 @@ def _of_servers(name: str, reports: Mapping[str, Report]) -> Iterator[Finding]:
     if any(each.is_paused for each in reports.values()):
         text = f"{subject} does not fail over, because Patroni is paused"
         yield "patroni", Severity.WARNING, text, f"muster postgres ctl {name} resume"
-    elif accepts_commits(reports) and "synchronous" not in standbys_of(reports).values():
+    elif primary and is_asynchronous(reports[primary]):
         text = f"{subject} commits without a synchronous standby, so a failover may lose commits"
-        fix = f"{_edit_config(name)}: synchronous_mode, or maximum_lag_on_failover as a limit"
+        fix = f"muster postgres ctl {name} -- edit-config --force --set synchronous_mode=true"
         yield "patroni", Severity.INFO, text, fix
     if low := sorted(host for host, each in reports.items() if each.is_disk_low):
         text = f"the disk of {subject} is almost full on {', '.join(low)}"
@@ -293,7 +298,8 @@ def findings(overview: Overview, name: str, names: Names) -> Iterator[Finding]:
         yield from _of_entries(overview, name, names, primary)
     if users := ", ".join(sorted(user for user, each in database.new_passwords.items() if each)):
         text = f"{subject} has not set the new password of {users}, so the old one is still valid"
-        yield "database-password", Severity.WARNING, text, logs
+        fix = logs if passwords_to_set(database) else f"it waits for a current standby: {cure}"
+        yield "database-password", Severity.WARNING, text, fix
     yield from _of_servers(name, reports)
     for kind, text, fix in archive_findings(name, database.wanted_archive, reports):
         yield kind, Severity.WARNING, text, fix

@@ -13,6 +13,7 @@ from muster.scheduler.commands import exec as exec_command
 from muster.scheduler.commands.waiting import NotDone
 from muster_protocol.control.postgres import ArchiveRow, DatabaseRow, DatabasesResult
 from muster_protocol.programs.postgres.archives import Span
+from muster_protocol.programs.postgres.servers import NEEDS_SYNCHRONOUS
 
 
 def status(args: argparse.Namespace, context: Context) -> int:
@@ -99,9 +100,10 @@ def attach(args: argparse.Namespace, context: Context) -> int:
 def switchover(args: argparse.Namespace, context: Context) -> int:
     context.require("exec.start")
     row = servers.database(context, args.name)
-    standbys = {each.replication: each.node for each in row.servers}
-    successor = standbys.get("synchronous") or standbys.get("streaming")  # if that mode is off
-    if not (row.is_writable and successor):
+    successor = next((x.node for x in row.servers if x.replication == "synchronous"), "")
+    if not successor and row.is_writable and any(x.replication for x in row.servers):
+        raise NotDone(f"{row.name} {NEEDS_SYNCHRONOUS.format(row.name)}", "muster postgres status")
+    if not successor:
         reason = f"{row.name} has no synchronous standby that could take over"
         raise NotDone(reason, "muster postgres status")
     argv = ["patronictl", "switchover", "--force", "--candidate", successor]

@@ -3,8 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from typing import Final
 
 from muster_protocol.programs.postgres.generations import Database, Report, Standby
+
+NEEDS_SYNCHRONOUS: Final = (
+    "could lose commits in a handover: first run muster postgres ctl {} -- edit-config --force "
+    "--set synchronous_mode=true"
+)
+"""Otherwise, Patroni may promote a standby while the primary is still sending its last WAL."""
 
 
 def primary_of(reports: Mapping[str, Report]) -> str:
@@ -27,6 +34,11 @@ def accepts_commits(reports: Mapping[str, Report]) -> bool:
     primary = primary_of(reports)
     has_standby = "synchronous" in standbys_of(reports).values()
     return bool(primary) and (has_standby or reports[primary].commits_alone)
+
+
+def is_asynchronous(primary: Report) -> bool:
+    """Whether it will choose no synchronous standby, although one streams."""
+    return primary.commits_alone and "streaming" in primary.standbys.values()
 
 
 def passwords_to_set(database: Database) -> dict[str, str]:
@@ -67,6 +79,8 @@ def why_needed(
         return f"the database {name} needs two current servers {purpose}, and would have {left}"
     if reports[primary].is_paused:
         return f"the database {name} would not fail over, because Patroni is paused"
-    if host == primary and not accepts_commits(reports):
+    if host == primary and is_asynchronous(reports[primary]):
+        return f"the database {name} {NEEDS_SYNCHRONOUS.format(name)}"
+    if host == primary and "synchronous" not in standbys.values():
         return f"the database {name} has no synchronous standby yet that could take over"
     return ""

@@ -178,6 +178,8 @@ async def test_each_way_to_lose_commits_or_redundancy_is_a_problem(site: Site) -
     assert await problems() == [(Severity.ERROR, "commits wait")]
     await site.serve("streaming", commits_alone=True)
     assert await problems() == [(Severity.INFO, "is drained"), (Severity.INFO, "lose commits")]
+    await site.serve(commits_alone=True)
+    assert await problems() == [(Severity.WARNING, "one copy")]
     await site.serve(confirmed_by="cdc")
     assert await problems() == [(Severity.ERROR, "primary's disk")]
     await site.report(0, "starting")
