@@ -10,6 +10,7 @@ from muster_protocol.programs.postgres.declaration import belongs_to_database, i
 from muster_protocol.programs.postgres.generations import Database, Report, founding
 from muster_protocol.programs.postgres.proxies import entry_in, proxy_name
 from muster_protocol.programs.postgres.servers import (
+    TURN_SYNCHRONOUS,
     accepts_commits,
     closed_ports,
     is_asynchronous,
@@ -231,8 +232,7 @@ def _of_servers(name: str, reports: Mapping[str, Report]) -> Iterator[Finding]:
         yield "patroni", Severity.WARNING, text, f"muster postgres ctl {name} resume"
     elif primary and is_asynchronous(reports[primary]):
         text = f"{subject} commits without a synchronous standby, so a failover may lose commits"
-        fix = f"muster postgres ctl {name} -- edit-config --force --set synchronous_mode=true"
-        yield "patroni", Severity.INFO, text, fix
+        yield "patroni", Severity.INFO, text, TURN_SYNCHRONOUS.format(name)
     if low := sorted(host for host, each in reports.items() if each.is_disk_low):
         text = f"the disk of {subject} is almost full on {', '.join(low)}"
         fix = "free space, but never delete files in pg_wal"

@@ -101,10 +101,10 @@ def switchover(args: argparse.Namespace, context: Context) -> int:
     context.require("exec.start")
     row = servers.database(context, args.name)
     successor = next((x.node for x in row.servers if x.replication == "synchronous"), "")
-    if not successor and row.is_writable and any(x.replication for x in row.servers):
+    if not successor and row.is_writable and any(x.replication == "streaming" for x in row.servers):
         raise NotDone(f"{row.name} {NEEDS_SYNCHRONOUS.format(row.name)}", "muster postgres status")
     if not successor:
-        reason = f"{row.name} has no synchronous standby that could take over"
+        reason = f"{row.name} has no synchronous standby yet that could take over"
         raise NotDone(reason, "muster postgres status")
     argv = ["patronictl", "switchover", "--force", "--candidate", successor]
     if row.proxy_url:  # the checkpoint comes first, because new connections wait afterwards

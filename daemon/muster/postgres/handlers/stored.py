@@ -20,6 +20,7 @@ from muster_protocol.programs.postgres import archives
 from muster_protocol.programs.postgres import generations as g
 from muster_protocol.programs.postgres.declaration import is_database
 from muster_protocol.programs.postgres.proxies import entry_in
+from muster_protocol.programs.postgres.servers import ANY_LAG_BYTES
 from muster_protocol.programs.postgres.urls import Credentials, credentials_key
 from muster_protocol.programs.records import (
     ALLOCATIONS,
@@ -41,8 +42,7 @@ PATRONI_CONFIG: Final = {
     "failsafe_mode": True,
     "synchronous_mode": True,
     "synchronous_mode_strict": True,
-    # A synchronous standby has each confirmed commit, however many unconfirmed bytes it lacks.
-    "maximum_lag_on_failover": 2**50,
+    "maximum_lag_on_failover": ANY_LAG_BYTES,
     "check_timeline": True,  # the key `sync` names hosts, which may return with an old directory
     # Patroni would drop the slot of a subscriber that is disconnected, which then misses changes.
     "ignore_slots": [{"type": "logical"}],

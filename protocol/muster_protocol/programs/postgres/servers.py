@@ -7,10 +7,14 @@ from typing import Final
 
 from muster_protocol.programs.postgres.generations import Database, Report, Standby
 
-NEEDS_SYNCHRONOUS: Final = (
-    "could lose commits in a handover: first run muster postgres ctl {} -- edit-config --force "
-    "--set synchronous_mode=true"
+ANY_LAG_BYTES: Final = 2**50
+"""A synchronous standby has each confirmed commit, however many unconfirmed bytes it lacks."""
+
+TURN_SYNCHRONOUS: Final = (
+    "muster postgres ctl {} -- edit-config --force --set synchronous_mode=true "
+    f"--set maximum_lag_on_failover={ANY_LAG_BYTES}"
 )
+NEEDS_SYNCHRONOUS: Final = f"could lose commits in a handover: first run {TURN_SYNCHRONOUS}"
 """Otherwise, Patroni may promote a standby while the primary is still sending its last WAL."""
 
 
