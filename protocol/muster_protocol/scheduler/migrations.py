@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from muster_protocol.programs.exchange import InstanceState, MemberPhase, MemberState, Phase
 from muster_protocol.programs.reasons import Code, Reason
-from muster_protocol.programs.records import START_GRACE_S
+from muster_protocol.programs.records import START_GRACE_S, Task
 from muster_protocol.programs.rollouts import deadline_s, migration_wait_s
 from muster_protocol.programs.wording import say
 from muster_protocol.scheduler.decision import Decision
@@ -58,15 +58,9 @@ def why_migration_goes_first(
     not."""
     name = instance[0]
     program = decision.stored.programs[name].record
-    task = program.task
-    members = zip(task.member_names, task.members, strict=True)
     rollout = decision.rollouts.get(name)
     is_return = rollout is not None and rollout.is_return
-    declared = [
-        member
-        for member, own in members
-        if own.is_migration or (own.once and not own.schedule and not is_return)
-    ]
+    declared = _awaited_members(program.task, is_return=is_return)
     if is_return and decision.stored.is_gated(instance):
         return ""  # the volume returns to its snapshot, which undoes the migration
     if in_place and rollout is not None and is_return and rollout.overlaps:
@@ -88,6 +82,14 @@ def why_migration_goes_first(
         if _is_under_way(member, state):
             return say(Code.AWAITS_MIGRATION, detail=name, member=member.name)
     return ""
+
+
+def _awaited_members(group: Task, *, is_return: bool) -> list[str]:
+    return [
+        name
+        for name, own in zip(group.member_names, group.members, strict=True)
+        if own.is_migration or (own.once and not own.schedule and not is_return)
+    ]
 
 
 def _is_being_prepared(state: InstanceState) -> bool:

@@ -216,6 +216,24 @@ def check_daemon(replies: DaemonReplies, holder: int | None) -> Finding:
     return skip("daemon", f"no daemon runs at {socket}: checks that need one are skipped")
 
 
+def _problem_findings(
+    status: m.StatusResult, peer_findings: Sequence[Finding]
+) -> Iterator[tuple[m.Problem, Finding]]:
+    """The problems of the status, without those about which the checks of other nodes know more."""
+    failed = {finding.check for finding in peer_findings if finding.fix}
+    for problem in status.problems:
+        is_next = problem.next.removeprefix(f"on {status.name}: ") in ("", "muster doctor")
+        is_lost_quorum = problem.key == QUORUM and status.standing != Standing.FOUNDING
+        if is_next and not is_lost_quorum and failed:
+            continue
+        fix = "see the findings about other nodes, and muster status" if is_next else problem.next
+        finding = of_problem(problem.key, problem.severity, problem.what, fix)
+        # A member is only suspect at first. One that was stopped is expected not to answer.
+        is_early = problem.severity == Severity.INFO and problem.key != "stopped"
+        if not (is_early and finding.check in failed):
+            yield problem, finding
+
+
 def _daemon_findings(replies: DaemonReplies, loaded: Loaded | None) -> Iterator[Finding]:
     """The daemon's own report, and the results of its checks of other nodes.
     Each problem is reported once: in the words of `muster status`, unless its next step is this
@@ -226,16 +244,7 @@ def _daemon_findings(replies: DaemonReplies, loaded: Loaded | None) -> Iterator[
     peer_findings = evaluate_peers(replies.diagnosis) if replies.diagnosis else []
     reported = set()
     absent = set[str]()
-    for problem in status.problems:
-        is_next = problem.next.removeprefix(f"on {status.name}: ") in ("", "muster doctor")
-        is_lost_quorum = problem.key == QUORUM and status.standing != Standing.FOUNDING
-        if is_next and not is_lost_quorum and any(finding.fix for finding in peer_findings):
-            continue
-        fix = "see the findings about other nodes, and muster status" if is_next else problem.next
-        finding = of_problem(problem.key, problem.severity, problem.what, fix)
-        has_failed = any(each.fix and each.check == finding.check for each in peer_findings)
-        if has_failed and problem.severity == Severity.INFO and problem.key != "stopped":
-            continue  # such as a suspect member, which the check has just failed to reach
+    for problem, finding in _problem_findings(status, peer_findings):
         reported.add(finding.check)
         if problem.key in ABSENCE_PROBLEMS:
             absent.update(re.split(r"[\s,:]+", f"{problem.what} {problem.next}"))
