@@ -2,9 +2,11 @@
 
 import html
 import re
+import time
 from typing import NamedTuple
 
 from hostkit.visitor import Website
+from muster.health.page.cache import CACHE_TTL_S
 from muster.node.commands.local_cluster import HTTP_PORT
 
 READINGS_MAX = 5
@@ -37,6 +39,7 @@ def views(host, mail):
             is_steady &= without_figures(found["alerts"]) == without_figures(lasting_alerts(host))
         if is_steady:
             break
+        time.sleep(CACHE_TTL_S)  # or the next reading would get the page of this one
     return {view: unshared(rows) for view, rows in found.items()}
 
 
