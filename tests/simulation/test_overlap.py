@@ -46,6 +46,16 @@ def test_a_failure_before_the_switch_changes_nothing(make_site, member, behaviou
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("start_s", "code"), [(15, 0), (15.5, 0), (17.5, 0), (20, 1)])
+def test_a_version_gets_the_traffic_if_it_is_healthy_by_its_deadline(make_site, start_s, code):
+    """The migration takes 2 s of the 20 s."""
+    site = make_site()
+    done = site.apply(2, app=f"good {start_s}")
+    site.run(30.0)
+    assert (done.code, site.observe()[0]) == (code, ["1"] if code else ["1", "2"]), done.stderr
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(("head", "last"), [(ROLLBACK, 1), ("", 2)])
 def test_a_failure_after_the_switch_follows_on_failure_and_keeps_the_data(make_site, head, last):
     site = make_site(VOLUME + head)

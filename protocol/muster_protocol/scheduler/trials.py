@@ -89,6 +89,10 @@ MISPLACED_TIMEOUT_S: Final = 30.0
 """How long an instance that has to move waits for a host that fits, but does not take it. Such a
 host may first need a replica of the volume, which it begins to get within 17 s."""
 
+SWITCH_TIMEOUT_S: Final = 30.0
+"""How long after the deadline healthy candidates may wait for the traffic. Their worker switches
+within seconds, so it would do that before a rollback could reach it."""
+
 ROLLOUT_FAILED: Final = "cluster.rollout.failed"
 
 
@@ -422,7 +426,9 @@ class Trial:
         if is_own_loop and is_settled and not self.program.healthy_within_s:
             deadline_s = START_GRACE_S
         is_started = self.decision.allocation(instance).version == self.program.version
-        if state is None or not is_started or state.age_s - state.updated_s <= deadline_s:
+        if state is None or not is_started:
+            return ""
+        if (age_s := state.age_s - state.updated_s) <= deadline_s:
             return ""
         if any(each.is_outdated or state.version < self.program.version for each in state.members):
             return ""  # the deadline counts from the end of the outdated members
@@ -430,6 +436,8 @@ class Trial:
             return ""
         reason = f"it was not healthy within {deadline_s:g} s"
         if state.candidates:
+            if _is_about_to_switch(state) and age_s <= deadline_s + SWITCH_TIMEOUT_S:
+                return ""
             late = _troubled(state.candidates)
             return Plain(f"{reason}: {late.name}: {late.problem}" if late else reason)
         if state.phase is not Phase.STARTING and not (self.is_up(instance) and self._is_ill(state)):
@@ -587,6 +595,13 @@ def _crashed_servers(program: Program, state: InstanceState) -> list[MemberState
     return [
         each for each in state.members if each.name in servers and each.failures and each.problem
     ]
+
+
+def _is_about_to_switch(state: InstanceState) -> bool:
+    return all(
+        (each.serves or each.phase is MemberPhase.DONE) and not each.problem
+        for each in state.candidates
+    )
 
 
 def _troubled(members: Iterable[MemberState]) -> MemberState | None:
