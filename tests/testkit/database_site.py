@@ -69,6 +69,8 @@ class DatabaseSite:
         self.is_old = is_old
         self.primary = "h0"
         self.has_standby = True
+        self.reported = {}
+        """Further fields for the reports of each host."""
         self.roles = {}
         """The verifiers in PostgreSQL, by the names of the database's program and of the user."""
         self.at_step = lambda _actor: None
@@ -180,6 +182,7 @@ class DatabaseSite:
                     generation=generation,
                     standbys=standbys if host == primary else {},
                     sets_passwords=not self.is_old,
+                    **self.reported.get(host, {}),
                 )
             orders = ask("patroni.report", name=name, report=report)
         self._generations[name] = orders.database.generation

@@ -46,7 +46,8 @@ class ServerRow(Result, frozen=True, kw_only=True):
     """One server. `role`: primary, standby, starting, waiting or down. `replication`: synchronous,
     streaming, behind, or "" if it does not stream. `instance`: for `muster exec`. `is_cut_off`:
     it cannot reach another server. `fault`: cannot-start, cannot-stream, refuses-all (new
-    connections) or refuses-one (application), with PostgreSQL's message in `note`; or ""."""
+    connections) or refuses-one (application), with PostgreSQL's message in `note`; or "".
+    `has_closed_port`: another server cannot reach it."""
 
     node: str
     role: str
@@ -56,6 +57,7 @@ class ServerRow(Result, frozen=True, kw_only=True):
     is_cut_off: bool = False
     fault: str = ""
     note: str = ""
+    has_closed_port: bool = False
 
 
 class ArchiveRow(Result, frozen=True, kw_only=True):
@@ -80,7 +82,8 @@ class DatabaseRow(Result, frozen=True, kw_only=True):
     those of a backup. `problems`: the next step for each. `new_passwords`: the users whose password
     is being changed. `sets_passwords`: the cluster does that without the help of the caller.
     `url` leads to the servers, and `proxy_url` through their proxies; it is "" without any.
-    `cut_off_proxies`: the hosts whose proxy does not reach the primary."""
+    `cut_off_proxies`: the hosts whose proxy does not reach the primary. `is_switching`: the primary
+    is about to hand over."""
 
     name: str
     version: int
@@ -97,6 +100,7 @@ class DatabaseRow(Result, frozen=True, kw_only=True):
     proxy_url: str = ""
     cut_off_proxies: list[str] = []
     archive: ArchiveRow | None = None
+    is_switching: bool = False
 
 
 class DatabasesResult(Result, frozen=True, kw_only=True):

@@ -1,25 +1,16 @@
-"""`muster postgres status`, `psql`, `ctl`, `switchover` and `recover`. They return exit codes."""
+"""`muster postgres status`, `psql`, `ctl` and `recover`. They return exit codes."""
 
 from __future__ import annotations
 
 import argparse
 import time
-from typing import Final
 
 from muster.control.cli.context import Context, Exit
 from muster.control.cli.render import Block, Styled, Table
 from muster.postgres.commands import servers
-from muster.postgres.server.gate import WITHDRAWN
 from muster.scheduler.commands import exec as exec_command
-from muster.scheduler.commands import waiting
-from muster.scheduler.commands.waiting import NotDone
 from muster_protocol.control.postgres import ArchiveRow, DatabaseRow, DatabasesResult
 from muster_protocol.programs.postgres.archives import Span
-from muster_protocol.programs.postgres.servers import NEEDS_SYNCHRONOUS
-
-REPORT_DELAY_S: Final = 15.0
-"""patronictl exits with 0 after a refusal, too. If the former primary still accepts commits so much
-later, no report of a switchover is on its way."""
 
 
 def status(args: argparse.Namespace, context: Context) -> int:
@@ -101,42 +92,6 @@ def attach(args: argparse.Namespace, context: Context) -> int:
         no_stdin=False,
     )
     return exec_command.run(options, context)
-
-
-def switchover(args: argparse.Namespace, context: Context) -> int:
-    context.require("exec.start")
-    row = servers.database(context, args.name)
-    if not row.is_writable and sum(bool(each.instance) for each in row.servers) > 1:
-        context.terminal.note(f"waiting until {row.name} has a primary and a synchronous standby")
-        row = servers.until(context, row.name, lambda each: each.is_writable)
-    successor = next((x.node for x in row.servers if x.replication == "synchronous"), "")
-    if not successor and row.is_writable and any(x.replication == "streaming" for x in row.servers):
-        raise NotDone(f"{row.name} {NEEDS_SYNCHRONOUS.format(row.name)}", "muster postgres status")
-    if not successor:
-        reason = f"{row.name} has no synchronous standby yet that could take over"
-        raise NotDone(reason, "muster postgres status")
-    return show(context, _hand_over(context, row, successor))
-
-
-def _hand_over(context: Context, row: DatabaseRow, successor: str) -> DatabaseRow:
-    """The checkpoint comes first, because new connections wait afterwards, and because patronictl
-    does not wait for a long one. Errors: NotDone."""
-    script = f'psql -Xqc CHECKPOINT && exec {WITHDRAWN if row.proxy_url else ""} "$@"'
-    request = ["patronictl", "switchover", "--force", "--candidate", successor]
-    output = servers.run_beside(context, row, row.primary, ["sh", "-c", script, "sh", *request])
-    refused_at = waiting.now() + REPORT_DELAY_S
-
-    def is_decided(each: DatabaseRow) -> bool:
-        return each.is_writable and (each.primary == successor or waiting.now() > refused_at)
-
-    reason = f"{successor} has not taken over:\n{output}"
-    try:
-        after = servers.until(context, row.name, is_decided)
-    except NotDone as error:
-        raise NotDone(reason, error.hint) from error
-    if after.primary != successor:
-        raise NotDone(reason, f"muster postgres status {row.name}")
-    return after
 
 
 def recover(args: argparse.Namespace, context: Context) -> int:

@@ -195,6 +195,7 @@ def _run(args: argparse.Namespace, context: Context) -> int:
         loading,
         operating,
         restoring,
+        switching,
     )
 
     if args.name == "":
@@ -209,7 +210,7 @@ def _run(args: argparse.Namespace, context: Context) -> int:
         "status": operating.status,
         "psql": operating.attach,
         "ctl": operating.attach,
-        "switchover": operating.switchover,
+        "switchover": switching.switchover,
         "recover": operating.recover,
     }
     return verbs[args.verb](args, context)

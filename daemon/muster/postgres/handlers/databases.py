@@ -97,6 +97,7 @@ class DatabaseHandlers(LeaderHandlers):
                 is_cut_off=host in closed_ports(reports),
                 fault=report.fault,
                 note=report.note,
+                has_closed_port=any(host in each.closed_ports for each in reports.values()),
             )
 
         found = findings(overview, name, names) if program.is_wanted else ()
@@ -119,6 +120,7 @@ class DatabaseHandlers(LeaderHandlers):
             proxy_url=proxied.text("USER") if endpoints.entry else "",
             cut_off_proxies=cut_off_entries(overview, name, names),
             archive=_archive_row(database.wanted_archive, reports.get(primary)),
+            is_switching=bool(primary) and reports[primary].is_switching,
         )
 
     def _endpoints(self, program: Program, entry: Address | None) -> urls.Endpoints:

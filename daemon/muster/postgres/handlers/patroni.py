@@ -43,7 +43,9 @@ class PatroniHandlers(Handlers[ProgramHandlerContext]):
                 params.report, epoch=epochs.get(host, 0), sets_passwords=sets_passwords
             )
             if not features.SERVER_FAULTS.in_cluster(self._node.cluster_version()):
-                report = replace(report, fault="", confirmed_by="", commits_alone=False)
+                report = replace(
+                    report, fault="", confirmed_by="", commits_alone=False, is_switching=False
+                )
             database = g.with_report(database, host, report)
             database = replace(database, reports=database.current(epochs), hosts=stored.program.on)
             plan = g.founding(database, stored.program.on, database.reports)

@@ -138,6 +138,7 @@ def report_of(status: dict[str, Any], listing: Listing, place: Place) -> Report:
         standbys=standbys,
         confirmed_by=next((user for user in confirming if user != "replicator"), ""),
         commits_alone=is_primary and _commits_alone(place, listing, standbys),
+        is_switching=is_primary and listing.is_switching,
         is_paused=is_paused,
         note=note,
     )

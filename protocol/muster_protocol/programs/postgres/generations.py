@@ -52,6 +52,8 @@ class Report(Record, frozen=True, kw_only=True):
     While no standby streams, Patroni lets any client do that. It needs cluster version 8."""
     commits_alone: bool = False
     """An operator lets this primary commit without a standby. It needs cluster version 8."""
+    is_switching: bool = False
+    """This primary has the request to hand over. It needs cluster version 8."""
     is_paused: bool = False
     is_disk_low: bool = False
     is_archive_late: bool = False

@@ -45,6 +45,12 @@ class Listing(msgspec.Struct, frozen=True):
     def is_paused(self) -> bool:
         return bool(self.content(CONFIG_KEY).get("pause"))
 
+    @property
+    def is_switching(self) -> bool:
+        """Whether a switchover is requested for now. Patroni clears the request when it is over."""
+        request = self.content("failover")
+        return bool(request) and "scheduled_at" not in request
+
     def is_on(self, setting: str) -> bool:
         """Patroni also takes words for a Boolean."""
         return str(self.content(CONFIG_KEY).get(setting)).lower() in ("true", "on", "yes", "1")

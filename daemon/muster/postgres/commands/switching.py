@@ -1,0 +1,107 @@
+"""`muster postgres switchover`: waits for a successor, and lets Patroni promote it."""
+
+from __future__ import annotations
+
+import argparse
+from typing import Final
+
+from muster.control.cli.context import Context
+from muster.postgres.commands import operating, servers
+from muster.postgres.server.gate import WITHDRAWN
+from muster.scheduler.commands import waiting
+from muster.scheduler.commands.waiting import NotDone
+from muster_protocol.control.postgres import DatabaseRow
+from muster_protocol.errors import LocalError
+from muster_protocol.programs.postgres.servers import NEEDS_SYNCHRONOUS
+
+REPORT_DELAY_S: Final = 15.0
+"""The exit code of patronictl does not tell the outcome. If the former primary knows no request and
+accepts commits so much later, no report of a switchover is on its way."""
+
+
+def switchover(args: argparse.Namespace, context: Context) -> int:
+    """Returns the exit code."""
+    context.require("exec.start")
+    first = servers.database(context, args.name)
+    row = _await_successor(context, first)
+    if row.primary == first.primary:
+        row = _hand_over(context, row, _successor(row))
+    else:  # another switchover could bring the primary back to the host that it has just left
+        context.terminal.note(f"{row.primary} has taken over meanwhile")
+    return operating.show(context, row)
+
+
+def _successor(row: DatabaseRow) -> str:
+    """The synchronous standby, unless it would serve clients worse than the primary; or ""."""
+    primary = servers.server(row, row.primary)
+    for each in row.servers:
+        is_reachable = not each.has_closed_port or primary.has_closed_port
+        if each.replication == "synchronous" and each.fault in ("", primary.fault) and is_reachable:
+            return each.node
+    return ""
+
+
+def _is_asynchronous(row: DatabaseRow) -> bool:
+    states = {each.replication for each in row.servers}
+    return row.is_writable and "streaming" in states and "synchronous" not in states
+
+
+def _await_successor(context: Context, first: DatabaseRow) -> DatabaseRow:
+    """Returns once there is one, or once the primary has changed. Errors: NotDone."""
+
+    def is_decided(each: DatabaseRow) -> bool:
+        if not each.is_writable or each.is_switching:
+            return False
+        return each.primary != first.primary or bool(_successor(each)) or _is_asynchronous(each)
+
+    name = first.name
+    if first.is_stopped:
+        raise NotDone(f"the database {name} is stopped", f"muster start {name}")
+    if not first.primary:
+        raise NotDone(f"the database {name} has no primary", f"muster postgres status {name}")
+    if sum(bool(each.instance) for each in first.servers) < 2:
+        reason = f"{name} has no synchronous standby yet that could take over"
+        raise NotDone(reason, f"muster postgres status {name}")
+    row = first
+    if not is_decided(first):
+        lack = "has ended its switchover" if first.is_switching else "has a standby that is ready"
+        context.terminal.note(f"waiting until {name} {lack}")
+        row = servers.until(context, name, is_decided)
+    if row.primary == first.primary and not _successor(row):
+        raise NotDone(f"{name} {NEEDS_SYNCHRONOUS.format(name)}", f"muster postgres status {name}")
+    return row
+
+
+def _hand_over(context: Context, row: DatabaseRow, successor: str) -> DatabaseRow:
+    """Errors: MusterError."""
+    # This fails without the successor's daemon, as its promotion would after the primary's stop.
+    servers.run_beside(context, row, successor, ["true"])
+    output = _request(context, row, successor)
+    refused_at = waiting.now() + REPORT_DELAY_S
+
+    def is_decided(each: DatabaseRow) -> bool:
+        is_refused = not each.is_switching and waiting.now() > refused_at
+        return each.is_writable and (each.primary == successor or is_refused)
+
+    try:
+        after = servers.until(context, row.name, is_decided)
+    except NotDone as error:
+        reason = f"the switchover to {successor} has not ended yet: {error}"
+        raise NotDone(reason, error.hint) from error
+    if after.primary != successor:
+        raise NotDone(
+            f"{successor} has not taken over:\n{output}", f"muster postgres status {row.name}"
+        )
+    return after
+
+
+def _request(context: Context, row: DatabaseRow, successor: str) -> str:
+    """Returns the output of patronictl. The checkpoint comes first, because new connections wait
+    afterwards, and because patronictl does not wait for a long one."""
+    script = f'psql -Xqc CHECKPOINT && exec {WITHDRAWN if row.proxy_url else ""} "$@"'
+    hosts = ["--leader", row.primary, "--candidate", successor]
+    argv = ["sh", "-c", script, "sh", "patronictl", "switchover", "--force", *hosts]
+    try:
+        return servers.run_beside(context, row, row.primary, argv)
+    except LocalError as error:  # another command may have been faster
+        return str(error)
