@@ -25,22 +25,25 @@ def lacks(place: Place, host: str) -> Iterator[str]:
     """Each lack with its remedy. `host`: this host's address in the cluster."""
     if os.geteuid() == 0:
         yield "PostgreSQL does not run as root: name another --user"
-    yield from _packages(place.settings.version)
+    is_running = _is_running(place)
+    yield from _packages(place.settings.version, is_running=is_running)
     if reason := why_not_directory(place):
         yield reason
-    if not _is_running(place):
+    if not is_running:
         yield from _ports(place, host)
 
 
-def _packages(version: int) -> Iterator[str]:
+def _packages(version: int, *, is_running: bool) -> Iterator[str]:
+    """A host repeats this check every few seconds. So it does not start the Patroni of a running
+    server only to ask for its version."""
     missing = []
     if _major_version("postgres") != version:
         missing.append(f"postgresql-{version}")
     if (patroni := shutil.which("patroni")) is None:
         missing.append("patroni")
-    elif _major_version(patroni) < PATRONI_MIN:
+    elif not is_running and _major_version(patroni) < PATRONI_MIN:
         yield f"it needs Patroni {PATRONI_MIN} or later"
-    elif not _has_etcd_client(Path(patroni)):
+    elif not (is_running or _has_etcd_client(Path(patroni))):
         missing.append("python3-etcd")
     if missing:
         yield f"it lacks packages: apt-get install {' '.join(missing)}"

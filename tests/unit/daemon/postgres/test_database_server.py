@@ -12,13 +12,13 @@ from types import SimpleNamespace
 import pytest
 
 from muster.client.errors import Conflict
-from muster.postgres.server import stamps
+from muster.postgres.server import host_check, stamps
 from muster.postgres.server.adapter import Adapter
 from muster.postgres.server.consumers import Consumers
 from muster.postgres.server.copies import enter_generation
-from muster.postgres.server.host_check import why_not_directory
+from muster.postgres.server.host_check import lacks, why_not_directory
 from muster.postgres.server.keys import STEP_MAX_S, Keys, Lifetimes, Unmet
-from muster.postgres.server.place import Place
+from muster.postgres.server.place import Place, try_lock
 from muster_protocol.control.postgres import PatroniKeysResult, PatroniValue
 from muster_protocol.errors import LocalError, Refused
 from muster_protocol.programs.postgres.declaration import MARKER
@@ -109,6 +109,19 @@ def test_a_directory_with_other_data_is_refused(place: Place) -> None:
     assert why_not_directory(place) == ""
     (place.data / "PG_VERSION").write_text("13")
     assert "of PostgreSQL 13" in why_not_directory(place)
+
+
+def test_the_check_of_a_running_server_starts_no_patroni(place: Place, monkeypatch) -> None:
+    started = []
+    monkeypatch.setattr(host_check.shutil, "which", lambda name: name)
+    monkeypatch.setattr(host_check, "run_tool", lambda *argv: started.append(argv[0]) or "2.1")
+    monkeypatch.setattr(host_check, "_is_taken", lambda *_: False)
+    place.owner_file.write_text("db")
+    with place.owner_file.open() as file:
+        assert try_lock(file)
+        list(lacks(place, "127.0.0.1"))
+    assert started == ["postgres"]
+    assert "it needs Patroni 3 or later" in lacks(place, "127.0.0.1")
 
 
 def test_wal_that_waits_for_its_archive_is_late_after_minutes(place: Place, monkeypatch) -> None:
