@@ -182,8 +182,8 @@ class DatabaseSite:
                     generation=generation,
                     standbys=standbys if host == primary else {},
                     sets_passwords=not self.is_old,
-                    **self.reported.get(host, {}),
                 )
+                report = replace(report, **self.reported.get(host, {}))
             orders = ask("patroni.report", name=name, report=report)
         self._generations[name] = orders.database.generation
         verifiers = passwords_to_set(orders.database)

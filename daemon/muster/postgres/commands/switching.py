@@ -15,8 +15,10 @@ from muster_protocol.errors import LocalError
 from muster_protocol.programs.postgres.servers import NEEDS_SYNCHRONOUS
 
 REPORT_DELAY_S: Final = 15.0
-"""The exit code of patronictl does not tell the outcome. If the former primary knows no request and
-accepts commits so much later, no report of a switchover is on its way."""
+"""By then, the primary has reported what patronictl has changed or requested."""
+
+RETURN_TIMEOUT_S: Final = 30.0
+"""While the former primary restarts, the database has problems that need no repair."""
 
 
 def switchover(args: argparse.Namespace, context: Context) -> int:
@@ -25,10 +27,19 @@ def switchover(args: argparse.Namespace, context: Context) -> int:
     first = servers.database(context, args.name)
     row = _await_successor(context, first)
     if row.primary == first.primary:
-        row = _hand_over(context, row, _successor(row))
+        try:
+            row = _hand_over(context, row, _successor(row))
+        except KeyboardInterrupt:
+            context.terminal.note(f"the switchover may go on: muster postgres status {row.name}")
+            raise
     else:  # another switchover could bring the primary back to the host that it has just left
         context.terminal.note(f"{row.primary} has taken over meanwhile")
-    return operating.show(context, row)
+    shown_at = waiting.now() + RETURN_TIMEOUT_S
+
+    def is_settled(each: DatabaseRow) -> bool:
+        return each.problems.keys() <= first.problems.keys() or waiting.now() > shown_at
+
+    return operating.show(context, servers.until(context, row.name, is_settled))
 
 
 def _successor(row: DatabaseRow) -> str:
@@ -48,11 +59,13 @@ def _is_asynchronous(row: DatabaseRow) -> bool:
 
 def _await_successor(context: Context, first: DatabaseRow) -> DatabaseRow:
     """Returns once there is one, or once the primary has changed. Errors: NotDone."""
+    refused_at = waiting.now() + REPORT_DELAY_S
 
     def is_decided(each: DatabaseRow) -> bool:
         if not each.is_writable or each.is_switching:
             return False
-        return each.primary != first.primary or bool(_successor(each)) or _is_asynchronous(each)
+        is_refused = _is_asynchronous(each) and waiting.now() > refused_at
+        return each.primary != first.primary or bool(_successor(each)) or is_refused
 
     name = first.name
     if first.is_stopped:
@@ -96,12 +109,14 @@ def _hand_over(context: Context, row: DatabaseRow, successor: str) -> DatabaseRo
 
 
 def _request(context: Context, row: DatabaseRow, successor: str) -> str:
-    """Returns the output of patronictl. The checkpoint comes first, because new connections wait
-    afterwards, and because patronictl does not wait for a long one."""
+    """Returns what patronictl says, whose exit code does not tell the outcome. The checkpoint comes
+    first, because new connections wait afterwards, and patronictl does not wait for a long one."""
     script = f'psql -Xqc CHECKPOINT && exec {WITHDRAWN if row.proxy_url else ""} "$@"'
     hosts = ["--leader", row.primary, "--candidate", successor]
     argv = ["sh", "-c", script, "sh", "patronictl", "switchover", "--force", *hosts]
+    output = bytearray()
     try:
-        return servers.run_beside(context, row, row.primary, argv)
-    except LocalError as error:  # another command may have been faster
+        servers.run_beside(context, row, row.primary, argv, write=output.extend)
+    except LocalError as error:  # another command or a failover may have been faster
         return str(error)
+    return output.decode(errors="replace").strip()

@@ -33,13 +33,12 @@ class Site(DatabaseSite):
         self.reported[host] = fields
         self.run(2.0)
 
-    def _run_beside(self, _context, _row, host, argv):
+    def _run_beside(self, _context, _row, host, argv, write=None):
         if host == self.dead_daemon:
             raise LocalError(f"{host} does not answer")
-        if "patronictl" not in argv:
-            return ""
-        self.candidates.append(argv[argv.index("--candidate") + 1])
-        return self.patronictl(self.candidates[-1])
+        if "patronictl" in argv:
+            self.candidates.append(argv[argv.index("--candidate") + 1])
+            write(self.patronictl(self.candidates[-1]).encode())
 
 
 @pytest.fixture
@@ -126,6 +125,42 @@ def test_a_successor_has_no_fault_that_the_primary_lacks(site, reports, candidat
     outcome = site.muster(COMMAND)
 
     assert (outcome.code, site.candidates) == (0 if candidates else 1, candidates)
+
+
+@pytest.mark.parametrize(("return_s", "has_problem"), [(10, False), (100, True)])
+def test_the_restart_of_the_former_primary_is_no_problem(site, return_s, has_problem):
+    def promote(host):
+        site.promote(host)
+        site.report(host, closed_ports={"h0": 5432})
+        site.after(return_s, site.reported.clear)
+        return ""
+
+    site.patronictl = promote
+
+    outcome = site.muster(COMMAND)
+
+    assert (outcome.code, "firewall" in outcome.out) == (0, has_problem)
+
+
+@pytest.mark.parametrize(("report_s", "code"), [(5, 0), (100, 1)])
+def test_a_switchover_may_follow_the_change_to_synchronous_mode_at_once(site, report_s, code):
+    site.report("h0", commits_alone=True, standbys={"h1": "streaming", "h2": "streaming"})
+    site.after(report_s, site.reported.clear)
+
+    outcome = site.muster(COMMAND)
+
+    assert (outcome.code, "synchronous_mode=true" in outcome.stderr) == (code, bool(code))
+
+
+def test_ctrl_c_does_not_claim_to_have_stopped_patroni(site):
+    def interrupt(_host):
+        raise KeyboardInterrupt
+
+    site.patronictl = interrupt
+
+    outcome = site.muster(COMMAND)
+
+    assert (outcome.code, "may go on" in outcome.stderr) == (130, True)
 
 
 def test_the_primary_stays_if_its_successor_has_no_daemon(site):
