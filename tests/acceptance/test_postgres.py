@@ -142,7 +142,8 @@ def test_only_the_intended_clients_connect(database, shared_lab):
     assert refusal() is by_rules
     lan.on_switch("addr", "del", f"{stranger}/24", "dev", "br0")
 
-    traces = "journalctl; muster events --json; muster logs db; muster export; cat /proc/*/cmdline"
+    logs = "journalctl; muster events --json; muster logs db -n 10000"
+    traces = f"{logs}; muster export; cat /proc/*/cmdline"
     assert [x for x in database.cluster if database.password in x.run(traces, code=None)] == []
 
 

@@ -60,7 +60,7 @@ def test_a_cut_off_primary_steps_down_before_the_promotion_even_with_fast(databa
         with apart(primary, successor, third):
             began = time.time()
             database.await_commit(successor.address)
-            assert EARLY in successor.run("muster logs db")
+            assert EARLY in successor.run(f"muster logs db --grep '{EARLY}'")
     first = database.ledger.since(began).of(successor.address).acknowledged()[0]
     last = max(each.began for each in reads.acknowledged() if each.answer)
     shared_lab.report(f"it stepped down after {last - began:.1f} s, of {first.ended - began:.1f} s")

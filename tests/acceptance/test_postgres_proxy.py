@@ -175,7 +175,7 @@ def test_each_driver_commits_again_after_a_power_cut(database, shared_lab):
         until(lambda: all(map(commits, files)), "a driver hangs")
     delays = {name: round(commits(name)[0] - first, 1) for name in files}
     shared_lab.report(f"the first commit came after {first - cut_at + 1:.1f} s, and then {delays}")
-    assert "sessions end" in third.run("muster logs db-proxy")
+    assert "sessions end" in third.run("muster logs db-proxy --grep 'sessions end'")
     third.run("muster rm drivers")
     database.judge()
 
