@@ -1,6 +1,6 @@
 """Let daemons report problems sooner, because most rules must hold for minutes.
 
-The hook makes the clock of the health rules run ten times as fast, and shortens three other times.
+The hook makes the clock of the health rules run ten times as fast, and shortens four other times.
 All else takes as long as always.
 """
 
@@ -23,6 +23,7 @@ if "muster" in sys.orig_argv:  # and not in programs
     links.DECAY = 0.75
     capacity.SHORTAGE_MIN_S = 60.0
     alert_policy.ALERT_DELAY_S["stopped"] = 60.0
+    alert_policy.CONFIRM_TIMEOUT_S = 120.0
 """
 
 
