@@ -5,13 +5,14 @@ from __future__ import annotations
 import argparse
 from typing import Final
 
+from muster.client.errors import Forbidden
 from muster.control.cli.context import Context
 from muster.postgres.commands import operating, servers
 from muster.postgres.server.gate import WITHDRAWN
 from muster.scheduler.commands import waiting
 from muster.scheduler.commands.waiting import NotDone
 from muster_protocol.control.postgres import DatabaseRow
-from muster_protocol.errors import LocalError
+from muster_protocol.errors import LocalError, MusterError
 from muster_protocol.programs.postgres.servers import NEEDS_SYNCHRONOUS
 
 REPORT_DELAY_S: Final = 15.0
@@ -87,8 +88,8 @@ def _await_successor(context: Context, first: DatabaseRow) -> DatabaseRow:
 
 def _hand_over(context: Context, row: DatabaseRow, successor: str) -> DatabaseRow:
     """Errors: MusterError."""
-    # This fails without the successor's daemon, as its promotion would after the primary's stop.
-    servers.run_beside(context, row, successor, ["true"])
+    for host, role in ((successor, "successor"), (row.primary, "primary")):
+        _require_daemon(context, row, host, role)
     output = _request(context, row, successor)
     refused_at = waiting.now() + REPORT_DELAY_S
 
@@ -103,9 +104,22 @@ def _hand_over(context: Context, row: DatabaseRow, successor: str) -> DatabaseRo
         raise NotDone(reason, error.hint) from error
     if after.primary != successor:
         raise NotDone(
-            f"{successor} has not taken over:\n{output}", f"muster postgres status {row.name}"
+            f"{successor} has not taken over, and {after.primary} is the primary:\n{output}",
+            f"muster postgres status {row.name}",
         )
     return after
+
+
+def _require_daemon(context: Context, row: DatabaseRow, host: str, role: str) -> None:
+    """A server's report outlives its daemon. Without that, a successor cannot take the leader key,
+    so commits would stop. Errors: NotDone, Forbidden."""
+    try:
+        servers.run_beside(context, row, host, ["true"])
+    except Forbidden:
+        raise
+    except MusterError as error:
+        reason = f"the {role} of {row.name} does not answer, so no switchover has begun: {error}"
+        raise NotDone(reason, "muster status") from error
 
 
 def _request(context: Context, row: DatabaseRow, successor: str) -> str:

@@ -163,10 +163,14 @@ def test_ctrl_c_does_not_claim_to_have_stopped_patroni(site):
     assert (outcome.code, "may go on" in outcome.stderr) == (130, True)
 
 
-def test_the_primary_stays_if_its_successor_has_no_daemon(site):
-    site.dead_daemon = "h1"
+@pytest.mark.parametrize(("host", "role"), [("h1", "successor"), ("h0", "primary")])
+def test_no_switchover_begins_without_both_daemons(site, host, role):
+    site.dead_daemon = host
 
-    assert (site.muster(COMMAND).code, site.candidates) == (1, [])
+    outcome = site.muster(COMMAND)
+
+    assert (outcome.code, site.candidates) == (1, [])
+    assert f"the {role} of db does not answer" in outcome.stderr
 
 
 def test_a_switchover_says_that_the_database_is_stopped(site):
