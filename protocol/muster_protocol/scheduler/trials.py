@@ -436,10 +436,7 @@ class Trial:
             return ""
         reason = f"it was not healthy within {deadline_s:g} s"
         if state.candidates:
-            if _is_about_to_switch(state) and age_s <= deadline_s + SWITCH_TIMEOUT_S:
-                return ""
-            late = _troubled(state.candidates)
-            return Plain(f"{reason}: {late.name}: {late.problem}" if late else reason)
+            return _why_candidates_are_late(state, reason, late_s=age_s - deadline_s)
         if state.phase is not Phase.STARTING and not (self.is_up(instance) and self._is_ill(state)):
             return ""
         if state.problem and self.program.task.health is not None:
@@ -597,11 +594,12 @@ def _crashed_servers(program: Program, state: InstanceState) -> list[MemberState
     ]
 
 
-def _is_about_to_switch(state: InstanceState) -> bool:
-    return all(
-        (each.serves or each.phase is MemberPhase.DONE) and not each.problem
-        for each in state.candidates
-    )
+def _why_candidates_are_late(state: InstanceState, reason: str, *, late_s: float) -> Reason:
+    """`reason` with its details; "" if they are about to get the traffic."""
+    if late := _troubled(state.candidates):
+        return Plain(f"{reason}: {late.name}: {late.problem}")
+    are_ready = all(each.serves or each.phase is MemberPhase.DONE for each in state.candidates)
+    return "" if are_ready and late_s <= SWITCH_TIMEOUT_S else Plain(reason)
 
 
 def _troubled(members: Iterable[MemberState]) -> MemberState | None:
