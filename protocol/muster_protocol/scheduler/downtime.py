@@ -6,7 +6,8 @@ version. A database is down while it takes no commits.
 
 The leader reads its programs every 10 s, and every second while one is down. So it notices an
 outage within 10 s, and reports it `GRACE_S` later. A failed health check or probe gets less grace,
-because the outage may have begun up to 15 s before it.
+because the outage may have begun up to 15 s before it. After a failover, it counts from the silence
+of the lost host, which may be back and healthy long before the program serves again.
 
 An outage that the last leader has reported gets no second grace. While there is one, the other
 nodes check every second whether they lead now, so that the error does not end between two leaders.
@@ -25,6 +26,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from muster_protocol.health.problems import Problem
+from muster_protocol.limits import EXPIRY_TIMEOUT_S
 from muster_protocol.programs import ingress
 from muster_protocol.programs.conditions import (
     Condition,
@@ -102,12 +104,14 @@ class Downtime:
         if self._was_blind:
             self._stale_until = now + STALE_REPORTS_S
         self._was_blind = False
+        lost = dict(_just_lost(overview, wall)) if outages else {}
 
         def began(outage: _Outage) -> float:
             if outage.program in self._reported:
                 return now - GRACE_S
             declared_s = wall - overview.programs[outage.program].declared_wall
-            return now - max(outage.condition.for_s, min(unseen_s, declared_s))
+            lost_s = lost.get(outage.program, 0.0)
+            return now - max(outage.condition.for_s, min(unseen_s, declared_s), lost_s)
 
         self._since = {each[:2]: self._since.get(each[:2], began(each)) for each in outages}
         by_key = {(each.key, each.node): each for each in self._with_databases(problems, now)}
@@ -191,6 +195,14 @@ def _outages(overview: Overview, wall: float) -> Iterator[_Outage]:
             yield _Outage(view.program, name, Down(f"{name} has no backend"))
         elif report is not None and report.unreachable:
             yield _Outage(view.program, name, Down(report.unreachable), PROBED_GRACE_S)
+
+
+def _just_lost(overview: Overview, wall: float) -> Iterator[tuple[str, float]]:
+    """The programs that have just lost a host, and how long that has been silent."""
+    for instance in overview.instances:
+        ended = instance.allocation.ended
+        if ended and 0 <= wall - ended.wall <= GRACE_S and code_of(ended.reason) is Code.HOST_LOST:
+            yield instance.name, wall - ended.wall + EXPIRY_TIMEOUT_S
 
 
 def _is_being_installed(overview: Overview, name: str, instances: Sequence[InstanceView]) -> bool:

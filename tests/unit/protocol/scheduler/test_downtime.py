@@ -6,8 +6,10 @@ import pytest
 from msgspec.structs import replace
 
 from muster_protocol.health.problems import Problem
+from muster_protocol.limits import EXPIRY_TIMEOUT_S
 from muster_protocol.programs.exchange import InstanceState, MemberPhase, MemberState, Phase
 from muster_protocol.programs.ingress import IngressReport, NameReport
+from muster_protocol.programs.reasons import Code, cause_of
 from muster_protocol.programs.records import (
     AgentCode,
     Allocation,
@@ -17,6 +19,7 @@ from muster_protocol.programs.records import (
     Route,
     Task,
 )
+from muster_protocol.programs.wording import say
 from muster_protocol.scheduler.downtime import (
     BLOCKED_GRACE_S,
     GRACE_S,
@@ -113,6 +116,28 @@ def test_a_first_or_restored_version_that_is_not_being_installed_is_down(instanc
 )
 def test_a_new_leader_does_not_begin_the_grace_period_again(instance):
     assert first_error(view(instance))[0] == 0
+
+
+def after_failover(lost_s, **program):
+    """The leader has given up the host `lost_s` ago, and another one runs the instance."""
+    lost = say(Code.HOST_LOST)
+    ended = InstanceEnd(node="n", epoch=6, wall=NOON - lost_s, why=str(lost), cause=cause_of(lost))
+    instance = held(Phase.STARTING)
+    instance = replace(instance, allocation=replace(instance.allocation, ended=ended))
+    return view(instance, program=replace(SERVICE, **program))
+
+
+@pytest.mark.parametrize("lost_s", [0, 4, 10])
+@pytest.mark.parametrize("declared_wall", [0.0, NOON], ids=["no release", "a release"])
+def test_an_outage_counts_from_the_silence_of_a_lost_host(lost_s, declared_wall):
+    """A host that was only cut off may be back by then, so nothing else is wrong."""
+    after_s, _ = first_error(after_failover(lost_s, declared_wall=declared_wall))
+    assert after_s == max(0, GRACE_S - EXPIRY_TIMEOUT_S - lost_s)
+
+
+@pytest.mark.parametrize("lost_s", [60, -60], ids=["long ago", "by a wrong clock"])
+def test_another_loss_of_a_host_does_not_shorten_the_grace(lost_s):
+    assert first_error(after_failover(lost_s))[0] == GRACE_S
 
 
 def test_an_outage_may_have_lasted_while_there_was_no_quorum():
