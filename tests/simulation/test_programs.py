@@ -205,6 +205,33 @@ async def test_an_outage_stays_in_the_status_while_a_daemon_restarts(
                 assert (await ask(sim, "status")).verdict != "HEALTHY", (sim.name, step)
 
 
+@pytest.mark.parametrize("phase_s", [0.0, 2.5, 5.0, 7.5])
+async def test_an_outage_shows_in_time_if_the_program_crashes_after_its_failover(
+    autojump_clock, monkeypatch, phase_s
+):
+    """Seen: the crash replaced the record of the loss before the leader's next check."""
+
+    def crash(host, machine, process, _run):
+        here.workers.heap.at(3.0, here.workers._exit, host, machine, process, 1)
+
+    async with site() as here:
+        leader = here.cluster.leader()
+        holder = next(sim for sim in here.cluster.nodes if sim is not leader)
+        task = {"command": ("x",), "health": {"target": "127.0.0.1:80"}}
+        program = {"task": task, "prefer": (holder.name,)}
+        await here.ask(leader, "programs.put", name="web", program=program)
+        await trio.sleep(12.0 + phase_s)
+        assert here.on() == [holder]
+        monkeypatch.setattr(here.workers, "_run_process", crash)
+        began = trio.current_time()
+        await here.cluster.power_off(holder)
+        await trio.sleep(12.0)
+        await here.cluster.start(holder)
+        await trio.sleep_until(began + 30.0)
+        for sim in here.cluster.nodes:
+            assert (await ask(sim, "status")).verdict == "DEGRADED", sim.name
+
+
 async def test_a_program_that_no_host_can_run_is_a_problem(autojump_clock: object) -> None:
     async with site() as here:
         node, *_, last = here.cluster.nodes

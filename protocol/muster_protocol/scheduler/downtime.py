@@ -7,7 +7,8 @@ version. A database is down while it takes no commits.
 The leader reads its programs every 10 s, and every second while one is down. So it notices an
 outage within 10 s, and reports it `GRACE_S` later. A failed health check or probe gets less grace,
 because the outage may have begun up to 15 s before it. After a failover, it counts from the silence
-of the lost host, which may be back and healthy long before the program serves again.
+of the lost host, which may be back and healthy long before the program serves again. A crash on
+the next host replaces the record of that loss, so a silent host also makes it read every second.
 
 An outage that the last leader has reported gets no second grace. While there is one, the other
 nodes check every second whether they lead now, so that the error does not end between two leaders.
@@ -36,6 +37,7 @@ from muster_protocol.programs.conditions import (
     outage_words,
     serves,
 )
+from muster_protocol.programs.exchange import RENEW_INTERVAL_S
 from muster_protocol.programs.reasons import LOADS, Code, code_of
 from muster_protocol.scheduler.databases import NO_COMMITS
 from muster_protocol.scheduler.lease_status import overdue_leases, programs_under
@@ -57,6 +59,9 @@ RETURN_GRACE_S: Final = 2.0
 
 STALE_REPORTS_S: Final = 10.0
 """A primary that has stepped down without a quorum can store that only when the quorum returns."""
+
+SILENT_AFTER_S: Final = 2 * RENEW_INTERVAL_S
+"""A host with programs has missed a renewal by then."""
 
 URGENT_S: Final = 600.0
 """After so long, the end of an outage may show up to 10 s late, which saves the leader's time."""
@@ -87,10 +92,12 @@ class Downtime:
         self._databases: dict[str, float] = {}
         """Since when each one is down, by the key of its problem."""
         self._stale_until = -math.inf
+        self._failover_until = -math.inf
+        """A host has been silent, so its programs may move until then."""
 
     def is_urgent(self, now: float) -> bool:
         """Whether the programs should be read every second."""
-        if self._was_blind or self._reported or now < self._stale_until:
+        if self._was_blind or self._reported or now < max(self._stale_until, self._failover_until):
             return True
         starts = *self._since.values(), *self._databases.values()
         return any(now - since < URGENT_S for since in starts)
@@ -104,6 +111,8 @@ class Downtime:
         if self._was_blind:
             self._stale_until = now + STALE_REPORTS_S
         self._was_blind = False
+        if _has_silent_host(overview):
+            self._failover_until = now + EXPIRY_TIMEOUT_S
         lost = dict(_just_lost(overview, wall)) if outages else {}
 
         def began(outage: _Outage) -> float:
@@ -195,6 +204,12 @@ def _outages(overview: Overview, wall: float) -> Iterator[_Outage]:
             yield _Outage(view.program, name, Down(f"{name} has no backend"))
         elif report is not None and report.unreachable:
             yield _Outage(view.program, name, Down(report.unreachable), PROBED_GRACE_S)
+
+
+def _has_silent_host(overview: Overview) -> bool:
+    """Hosts without programs renew less often, and do not count."""
+    silent = {x.session for x in overview.leases if SILENT_AFTER_S <= x.unanswered_s < URGENT_S}
+    return any(each.allocation.session in silent for each in overview.instances)
 
 
 def _just_lost(overview: Overview, wall: float) -> Iterator[tuple[str, float]]:

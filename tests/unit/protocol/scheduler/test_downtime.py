@@ -19,6 +19,7 @@ from muster_protocol.programs.records import (
     Route,
     Task,
 )
+from muster_protocol.programs.terms import Terms
 from muster_protocol.programs.wording import say
 from muster_protocol.scheduler.downtime import (
     BLOCKED_GRACE_S,
@@ -29,7 +30,13 @@ from muster_protocol.scheduler.downtime import (
     Downtime,
     programs_with_errors,
 )
-from muster_protocol.scheduler.overview import InstanceView, Overview, RolloutView, RouteView
+from muster_protocol.scheduler.overview import (
+    InstanceView,
+    LeaseView,
+    Overview,
+    RolloutView,
+    RouteView,
+)
 from muster_protocol.types import Severity
 
 NOON = 1_800_014_400.0
@@ -193,6 +200,17 @@ def test_the_leader_reads_more_often_only_during_a_recent_outage():
     assert (downtime.is_urgent(1.0), downtime.is_urgent(URGENT_S)) == (True, False)
     downtime.escalated([], view(held()), now=2.0, wall=NOON)
     assert not downtime.is_urgent(3.0)
+
+
+@pytest.mark.parametrize(
+    ("session", "unanswered_s", "is_urgent"),
+    [("a", 1.0, False), ("a", 3.0, True), ("idle", 4.0, False), ("a", URGENT_S, False)],
+)
+def test_the_leader_reads_more_often_while_a_failover_may_come(session, unanswered_s, is_urgent):
+    downtime = Downtime()
+    lease = LeaseView("1" * 32, session, Terms(), unanswered_s)
+    assert downtime.escalated([], view(held(), leases=(lease,)), now=0.0, wall=NOON) == []
+    assert (downtime.is_urgent(1.0), downtime.is_urgent(EXPIRY_TIMEOUT_S)) == (is_urgent, False)
 
 
 def test_an_outage_that_the_last_leader_has_reported_gets_no_second_grace():
