@@ -37,7 +37,7 @@ from muster_protocol.programs.conditions import (
     outage_words,
     serves,
 )
-from muster_protocol.programs.exchange import RENEW_INTERVAL_S
+from muster_protocol.programs.exchange import RENEW_INTERVAL_S, Phase
 from muster_protocol.programs.reasons import LOADS, Code, code_of
 from muster_protocol.scheduler.databases import NO_COMMITS
 from muster_protocol.scheduler.lease_status import overdue_leases, programs_under
@@ -119,7 +119,7 @@ class Downtime:
             if outage.program in self._reported:
                 return now - GRACE_S
             declared_s = wall - overview.programs[outage.program].declared_wall
-            lost_s = lost.get(outage.program, 0.0)
+            lost_s = lost.get(outage[:2], lost.get((outage.program, ""), 0.0))
             return now - max(outage.condition.for_s, min(unseen_s, declared_s), lost_s)
 
         self._since = {each[:2]: self._since.get(each[:2], began(each)) for each in outages}
@@ -212,12 +212,16 @@ def _has_silent_host(overview: Overview) -> bool:
     return any(each.allocation.session in silent for each in overview.instances)
 
 
-def _just_lost(overview: Overview, wall: float) -> Iterator[tuple[str, float]]:
-    """The programs that have just lost a host, and how long that has been silent."""
+def _just_lost(overview: Overview, wall: float) -> Iterator[tuple[tuple[str, str], float]]:
+    """The programs and shards that have just lost a host, and how long that has been silent."""
     for instance in overview.instances:
+        program = overview.programs.get(instance.name)
+        if program is None or (instance.state and instance.state.phase is Phase.STOPPING):
+            continue  # it may have served since
+        part = instance.name, instance.slot if program.keyed else ""
         ended = instance.allocation.ended
         if ended and 0 <= wall - ended.wall <= GRACE_S and code_of(ended.reason) is Code.HOST_LOST:
-            yield instance.name, wall - ended.wall + EXPIRY_TIMEOUT_S
+            yield part, wall - ended.wall + EXPIRY_TIMEOUT_S
 
 
 def _is_being_installed(overview: Overview, name: str, instances: Sequence[InstanceView]) -> bool:

@@ -147,6 +147,16 @@ def test_another_loss_of_a_host_does_not_shorten_the_grace(lost_s):
     assert first_error(after_failover(lost_s))[0] == GRACE_S
 
 
+def test_a_release_just_after_a_failover_gets_the_whole_grace():
+    """Seen: each shard that stopped for the new version made the status DEGRADED at once."""
+    (moved,) = after_failover(8).instances
+    stopping = replace(moved, state=held(Phase.STOPPING).state)
+    assert first_error(view(stopping))[0] == GRACE_S
+    serving = replace(moved, state=held().state)
+    assert first_error(view(serving, free(), program=KEYED))[0] == GRACE_S
+    assert first_error(view(moved, held(slot="1"), program=KEYED))[0] == 0
+
+
 def test_an_outage_may_have_lasted_while_there_was_no_quorum():
     downtime = Downtime(was_blind=True)
     assert downtime.is_urgent(0.0)
