@@ -214,13 +214,17 @@ def _has_silent_host(overview: Overview) -> bool:
 
 def _just_lost(overview: Overview, wall: float) -> Iterator[tuple[tuple[str, str], float]]:
     """The programs and shards that have just lost a host, and how long that has been silent."""
+    silent = {x.session: x.unanswered_s for x in overdue_leases(overview) if not x.is_alive}
     for instance in overview.instances:
         program = overview.programs.get(instance.name)
         if program is None or (instance.state and instance.state.phase is Phase.STOPPING):
             continue  # it may have served since
         part = instance.name, instance.slot if program.keyed else ""
         ended = instance.allocation.ended
-        if ended and 0 <= wall - ended.wall <= GRACE_S and code_of(ended.reason) is Code.HOST_LOST:
+        is_lost = ended is not None and code_of(ended.reason) is Code.HOST_LOST
+        if instance.allocation.session in silent:  # its failover takes longer, or is paused
+            yield part, silent[instance.allocation.session]
+        elif ended and is_lost and 0 <= wall - ended.wall <= GRACE_S:
             yield part, wall - ended.wall + EXPIRY_TIMEOUT_S
 
 

@@ -30,6 +30,7 @@ from muster_protocol.scheduler.downtime import (
     Downtime,
     programs_with_errors,
 )
+from muster_protocol.scheduler.lease_status import without_stale_reports
 from muster_protocol.scheduler.overview import (
     InstanceView,
     LeaseView,
@@ -155,6 +156,16 @@ def test_a_release_just_after_a_failover_gets_the_whole_grace():
     serving = replace(moved, state=held().state)
     assert first_error(view(serving, free(), program=KEYED))[0] == GRACE_S
     assert first_error(view(moved, held(slot="1"), program=KEYED))[0] == 0
+
+
+def test_an_outage_counts_from_the_silence_of_a_host_with_a_long_failover_time():
+    """Seen: the grace began when the lease was overdue, and the host returned before its end."""
+    downtime = Downtime()
+    lease = LeaseView("1" * 32, "a", Terms(number=1), unanswered_s=16.0)
+    silent = without_stale_reports(view(held(), leases=(lease,)))
+    downtime.escalated([], silent, now=16.0, wall=NOON)
+    found = downtime.escalated([], view(held(Phase.STARTING)), now=20.0, wall=NOON + 4)
+    assert [each.severity for each in found] == [Severity.ERROR]
 
 
 def test_an_outage_may_have_lasted_while_there_was_no_quorum():
