@@ -187,12 +187,16 @@ class ClusterHealth:
         return {(problem.key, problem.node): problem for problem in me.problems}
 
     def problems(self) -> Problems:
-        """All problems of the cluster."""
-        return {
-            (problem.key, problem.node): problem
-            for host in self.hosts.values()
-            for problem in host.problems
-        }
+        """All problems of the cluster. The last leader's warning must not hide the next one's
+        error."""
+        found: dict[tuple[str, str], Problem] = {}
+        for host in self.hosts.values():
+            for problem in host.problems:
+                key = problem.key, problem.node
+                has_error = key in found and found[key].severity is ERROR
+                if problem.severity is ERROR or not has_error:
+                    found[key] = problem
+        return found
 
     def history(
         self, node: NodeId, sign: str, *, last_s: float, points: int, now: float
