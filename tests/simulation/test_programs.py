@@ -232,6 +232,33 @@ async def test_an_outage_shows_in_time_if_the_program_crashes_after_its_failover
             assert (await ask(sim, "status")).verdict == "DEGRADED", sim.name
 
 
+@pytest.mark.parametrize(("phase_s", "stop_s"), [(0.0, 5.0), (5.0, 14.0), (2.5, 21.0), (7.5, 21.0)])
+async def test_a_crash_loop_shows_in_time_if_the_leader_changes_during_the_grace(
+    autojump_clock, monkeypatch, phase_s, stop_s
+):
+    """Seen: the next leader began the grace again, so all hosts said HEALTHY after 39 s."""
+
+    def crash(host, machine, process, _run):
+        here.workers.heap.at(3.0, here.workers._exit, host, machine, process, 1)
+
+    async with site() as here:
+        leader = here.cluster.leader()
+        task = {"command": ("x",), "health": {"target": "127.0.0.1:80"}}
+        await here.ask(leader, "programs.put", name="web", program={"task": task})
+        await trio.sleep(12.0 + phase_s)
+        monkeypatch.setattr(here.workers, "_run_process", crash)
+        ((host, process),) = here.workers.running()
+        began = trio.current_time()
+        here.workers._exit(host, host.machine, process, 1)
+        await trio.sleep(stop_s)
+        await here.cluster.stop(leader)
+        await trio.sleep(1.0)
+        await here.cluster.start(leader)
+        await trio.sleep_until(began + 30.0)
+        for sim in here.cluster.nodes:
+            assert (await ask(sim, "status")).verdict == "DEGRADED", sim.name
+
+
 async def test_a_program_that_no_host_can_run_is_a_problem(autojump_clock: object) -> None:
     async with site() as here:
         node, *_, last = here.cluster.nodes

@@ -12,6 +12,8 @@ the next host replaces the record of that loss, so a silent host also makes it r
 
 An outage that the last leader has reported gets no second grace. While there is one, the other
 nodes check every second whether they lead now, so that the error does not end between two leaders.
+A crash loop has no known start, so a new leader gives it only `RETURN_GRACE_S`. To be in time for
+that, the other nodes also check every second for a while after a new warning about a program.
 
 The alert policy gets the problem with its earlier severity (`Problem.alert_severity`), so that the
 reboot of a service's only host raises no alert.
@@ -89,6 +91,7 @@ class Downtime:
         self._reported = reported
         self._since: dict[tuple[str, str], float] = {}
         self._was_blind = was_blind
+        self._is_new = True
         self._databases: dict[str, float] = {}
         """Since when each one is down, by the key of its problem."""
         self._stale_until = -math.inf
@@ -107,10 +110,10 @@ class Downtime:
     ) -> list[Problem]:
         """These problems of programs, with an error about each service that is down."""
         outages = [] if overview.is_held else list(_outages(overview, wall))
-        unseen_s = GRACE_S - RETURN_GRACE_S if self._was_blind else 0.0
+        unseen = self._unseen(overview)
         if self._was_blind:
             self._stale_until = now + STALE_REPORTS_S
-        self._was_blind = False
+        self._was_blind = self._is_new = False
         if _has_silent_host(overview):
             self._failover_until = now + EXPIRY_TIMEOUT_S
         lost = dict(_just_lost(overview, wall)) if outages else {}
@@ -118,6 +121,7 @@ class Downtime:
         def began(outage: _Outage) -> float:
             if outage.program in self._reported:
                 return now - GRACE_S
+            unseen_s = GRACE_S - RETURN_GRACE_S if outage.program in unseen else 0.0
             declared_s = wall - overview.programs[outage.program].declared_wall
             lost_s = lost.get(outage[:2], lost.get((outage.program, ""), 0.0))
             return now - max(outage.condition.for_s, min(unseen_s, declared_s), lost_s)
@@ -137,6 +141,13 @@ class Downtime:
             by_key[key, ""] = _as_error(by_key.get((key, ""), mild))
         return list(by_key.values())
 
+    def _unseen(self, overview: Overview) -> Collection[str]:
+        """The programs whose outages may have lasted long before this node could see them."""
+        if self._was_blind:
+            return overview.programs
+        instances = overview.instances if self._is_new else ()
+        return {each.name for each in instances if each.allocation.failures}
+
     def _with_databases(self, problems: Sequence[Problem], now: float) -> list[Problem]:
         """These problems, with an error for each database that is down."""
 
@@ -154,6 +165,12 @@ def programs_with_errors(problems: Iterable[Problem]) -> frozenset[str]:
     """The programs and databases that these problems report as down, or as otherwise broken."""
     keys = (each.key.partition(":") for each in problems if each.severity is Severity.ERROR)
     return frozenset(name for kind, _, name in keys if kind in (*_ABOUT_PROGRAMS, NO_COMMITS))
+
+
+def programs_with_warnings(problems: Iterable[Problem]) -> frozenset[str]:
+    """The programs with a warning, such as about their failures."""
+    keys = (each.key.partition(":") for each in problems if each.severity is Severity.WARNING)
+    return frozenset(name for kind, _, name in keys if kind == "program")
 
 
 def _as_error(problem: Problem) -> Problem:

@@ -29,7 +29,12 @@ from muster_protocol.health.problem_list import merged
 from muster_protocol.health.problems import Problem
 from muster_protocol.programs.records import DECODERS, DRAINS
 from muster_protocol.scheduler.databases import database_problems
-from muster_protocol.scheduler.downtime import Downtime, programs_with_errors
+from muster_protocol.scheduler.downtime import (
+    GRACE_S,
+    Downtime,
+    programs_with_errors,
+    programs_with_warnings,
+)
 from muster_protocol.scheduler.drains import why_undone
 from muster_protocol.scheduler.lease_status import lease_problems, without_stale_reports
 from muster_protocol.scheduler.missed_targets import missed_targets
@@ -89,6 +94,8 @@ class SlowProblems:
         self._led_at = -math.inf
         self._downtime = Downtime(was_blind=True)
         self._reported: frozenset[str] = frozenset()
+        self._warned: frozenset[str] = frozenset()
+        self._warned_at = -math.inf
         self._is_urgent = trio.Event()
         self._is_urgent.set()
 
@@ -97,6 +104,10 @@ class SlowProblems:
         problems = problems_of(self._node)
         before, self._reported = self._reported, programs_with_errors(problems)
         if self._reported - before:
+            self._is_urgent.set()
+        before, self._warned = self._warned, programs_with_warnings(problems)
+        if self._warned - before:
+            self._warned_at = self._node.clock.now()
             self._is_urgent.set()
         return problems
 
@@ -138,7 +149,8 @@ class SlowProblems:
                 )
             is_reported = now - self._led_at > HANDOVER_S  # by the next leader
             self._programs = () if is_reported else self._programs
-        if self._downtime.is_urgent(now) or any(each.key == "lease" for each in self._programs):
+        is_urgent = self._downtime.is_urgent(now) or now - self._warned_at < 2 * GRACE_S
+        if is_urgent or any(each.key == "lease" for each in self._programs):
             self._is_urgent.set()
         elif self._is_urgent.is_set():
             self._is_urgent = trio.Event()

@@ -168,6 +168,14 @@ def test_an_outage_counts_from_the_silence_of_a_host_with_a_long_failover_time()
     assert [each.severity for each in found] == [Severity.ERROR]
 
 
+def test_only_a_new_leader_shortens_the_grace_of_a_program_that_has_failed():
+    failed = view(free(slot="0", failures=1))
+    assert first_error(failed)[0] == RETURN_GRACE_S
+    downtime = Downtime()
+    for now, overview in ((0.0, view(held())), (1.0, failed), (GRACE_S, failed)):
+        assert downtime.escalated([], overview, now=now, wall=NOON + now) == []
+
+
 def test_an_outage_may_have_lasted_while_there_was_no_quorum():
     downtime = Downtime(was_blind=True)
     assert downtime.is_urgent(0.0)
