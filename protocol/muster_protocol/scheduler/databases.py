@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from muster_protocol.health.problems import Problem
+from muster_protocol.limits import EXPIRY_TIMEOUT_S
 from muster_protocol.programs.postgres.declaration import belongs_to_database, is_database
 from muster_protocol.programs.postgres.generations import Database, Report, founding
 from muster_protocol.programs.postgres.proxies import entry_in, proxy_name
@@ -173,8 +174,9 @@ def database_problems(
 
 
 def _of_late_standbys(
-    name: str, late: list[str], reports: Mapping[str, Report], drained: list[str]
+    name: str, late: list[str], reports: Mapping[str, Report], drained: list[str], silent: list[str]
 ) -> Finding:
+    """`silent`: the hosts whose reports are out of date."""
     host = late[0]
     logs = f"muster logs {name}"
     subject = f"the standby of the database {name} on {host}"
@@ -183,6 +185,10 @@ def _of_late_standbys(
         return "standby", Severity.WARNING, text, logs
     if set(late) <= set(drained):
         return "standby", Severity.INFO, f"{subject} is drained", f"muster undrain {host}"
+    replacement = f"if that host is gone: muster postgres replace {name} {host} NEW"
+    if host in silent:
+        text = f"{subject} does not report: its host or daemon is down"
+        return "standby", Severity.WARNING, text, f"muster status; {replacement}"
     report = reports.get(host)
     if report is not None and report.fault == "cannot-start":
         clone = f"muster postgres ctl {name} -- reinit {name} {host}"
@@ -193,7 +199,7 @@ def _of_late_standbys(
     if report is not None and report.fault == "cannot-stream":
         text = f"{subject} is behind, because it does not stream: {report.note}"
         return "standby", Severity.WARNING, text, logs
-    fix = f"{logs}; if that host is gone: muster postgres replace {name} {host} NEW"
+    fix = f"{logs}; {replacement}"
     return "standby", Severity.WARNING, f"{subject} is {'behind' if report else 'down'}", fix
 
 
@@ -239,7 +245,10 @@ def _of_servers(name: str, reports: Mapping[str, Report]) -> Iterator[Finding]:
         yield "database-disk", Severity.WARNING, text, fix
 
 
-def _of_entries(overview: Overview, name: str, names: Names, primary: str) -> Iterator[Finding]:
+def _of_entries(
+    overview: Overview, name: str, names: Names, reports: Mapping[str, Report]
+) -> Iterator[Finding]:
+    primary = primary_of(reports)
     entry = entry_in(overview.programs, name)
     if entry is None and (clients := clients_of(overview.databases[name], overview.programs)):
         text = f"the database {name} has no proxies, so {', '.join(clients)} cannot connect"
@@ -252,6 +261,10 @@ def _of_entries(overview: Overview, name: str, names: Names, primary: str) -> It
     if absent := [host for host in hosts if host not in running]:
         text = f"the proxy of the database {name} does not run on {', '.join(absent)}"
         fix = f"muster {'explain' if overview.programs[proxy].is_wanted else 'start'} {proxy}"
+    elif reports[primary].is_switching:  # the primary has closed its gate on purpose
+        text = f"new connections through the proxies of the database {name} wait for its switchover"
+        yield "database-proxy", Severity.ERROR, text, f"muster logs {name}"
+        return
     else:
         text = f"the proxy of the database {name} on {', '.join(hosts)} does not reach the primary"
         fix = f"let firewalls pass TCP port {entry.port} to {primary}"
@@ -293,9 +306,9 @@ def findings(overview: Overview, name: str, names: Names) -> Iterator[Finding]:
     elif reports[primary].fault == "refuses-all":
         yield _of_refusal(name, primary, reports[primary], is_outage=True)
     elif late := [x for x in hosts if x != primary and standbys.get(x, "behind") == "behind"]:
-        yield _of_late_standbys(name, late, reports, drained)
+        yield _of_late_standbys(name, late, reports, drained, _silent(overview, names))
     if primary:
-        yield from _of_entries(overview, name, names, primary)
+        yield from _of_entries(overview, name, names, reports)
     if users := ", ".join(sorted(user for user, each in database.new_passwords.items() if each)):
         text = f"{subject} has not set the new password of {users}, so the old one is still valid"
         fix = logs if passwords_to_set(database) else f"it waits for a current standby: {cure}"
@@ -307,3 +320,8 @@ def findings(overview: Overview, name: str, names: Names) -> Iterator[Finding]:
 
 def _drained(overview: Overview, names: Names) -> list[str]:
     return [names.get(host.node, "") for host in overview.hosts if host.is_drained]
+
+
+def _silent(overview: Overview, names: Names) -> list[str]:
+    overdue = (each for each in overview.leases if each.unanswered_s >= EXPIRY_TIMEOUT_S)
+    return [names.get(each.node, "") for each in overdue]

@@ -55,12 +55,13 @@ def passwords_to_set(database: Database) -> dict[str, str]:
 
 
 def closed_ports(reports: Mapping[str, Report]) -> dict[str, str]:
-    """For each server that cannot reach a running one, a sentence that says so."""
+    """For each server that cannot reach a running one, a sentence that says so. A primary that
+    hands over closes its ports on purpose."""
     return {
         host: f"{host} cannot reach TCP port {port} of {other}"
         for host, report in sorted(reports.items())
         for other, port in report.closed_ports.items()
-        if other in reports and reports[other].is_serving
+        if other in reports and reports[other].is_serving and not reports[other].is_switching
     }
 
 

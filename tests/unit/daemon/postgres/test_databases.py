@@ -151,6 +151,21 @@ async def test_others_reach_neither_the_keys_nor_another_database(site: Site) ->
             await site.put("db", program, caller=limited)
 
 
+async def test_a_primary_that_hands_over_is_not_behind_a_firewall(site: Site) -> None:
+    await site.serve("synchronous", "streaming", is_switching=True)
+    await site.report(1, "standby", closed_ports={site.hosts[0]: 5432})
+    assert (await site.ask("postgres.list")).databases[0].problems == {}
+
+
+async def test_a_standby_on_a_silent_host_is_not_called_behind(site: Site) -> None:
+    await site.serve("synchronous", "behind")
+    overview = await site.daemon.overview(deadline=1e9)
+    silent = tuple(replace(each, unanswered_s=60.0) for each in overview.leases)
+    view = replace(overview, leases=silent), site.daemon.node.names()
+    (problem,) = database_problems(*view, {}, wall=0)
+    assert problem.text.endswith(f"on {site.hosts[2]} does not report: its host or daemon is down")
+
+
 async def test_each_way_to_lose_commits_or_redundancy_is_a_problem(site: Site) -> None:
     async def problems() -> list[tuple[Severity, str]]:
         view = await site.daemon.overview(deadline=1e9), site.daemon.node.names()

@@ -222,6 +222,10 @@ def test_an_entry_that_does_not_reach_the_gate_is_a_problem(site):
     ((text, fix),) = report("h1", is_connected=False).problems.items()
     assert "on h1 does not reach the primary" in text
     assert "TCP port 6432 to h0" in fix
+    site.reported["h0"] = {"is_switching": True}
+    site.run(1.0)
+    ((text, fix),) = site.ask("postgres.list").databases[0].problems.items()
+    assert (text.endswith("wait for its switchover"), fix) == (True, "muster logs db")
     site.ask("programs.stop", name="db-proxy")
     site.run(3.0)
     ((text, fix),) = site.ask("postgres.list").databases[0].problems.items()
