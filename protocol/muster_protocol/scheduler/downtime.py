@@ -110,7 +110,7 @@ class Downtime:
     ) -> list[Problem]:
         """These problems of programs, with an error about each service that is down."""
         outages = [] if overview.is_held else list(_outages(overview, wall))
-        unseen = self._unseen(overview)
+        unseen = self._unseen(overview, wall)
         if self._was_blind:
             self._stale_until = now + STALE_REPORTS_S
         self._was_blind = self._is_new = False
@@ -141,12 +141,12 @@ class Downtime:
             by_key[key, ""] = _as_error(by_key.get((key, ""), mild))
         return list(by_key.values())
 
-    def _unseen(self, overview: Overview) -> Collection[str]:
+    def _unseen(self, overview: Overview, wall: float) -> Collection[str]:
         """The programs whose outages may have lasted long before this node could see them."""
         if self._was_blind:
             return overview.programs
         instances = overview.instances if self._is_new else ()
-        return {each.name for each in instances if each.allocation.failures}
+        return {each.name for each in instances if _has_just_failed(each, wall)}
 
     def _with_databases(self, problems: Sequence[Problem], now: float) -> list[Problem]:
         """These problems, with an error for each database that is down."""
@@ -221,6 +221,15 @@ def _outages(overview: Overview, wall: float) -> Iterator[_Outage]:
             yield _Outage(view.program, name, Down(f"{name} has no backend"))
         elif report is not None and report.unreachable:
             yield _Outage(view.program, name, Down(report.unreachable), PROBED_GRACE_S)
+
+
+def _has_just_failed(instance: InstanceView, wall: float) -> bool:
+    """The count alone does not say that: it stays until the next run has ended."""
+    ended = instance.allocation.ended
+    is_stopping = instance.state is not None and instance.state.phase is Phase.STOPPING
+    if ended is None or ended.was_interrupted or is_stopping:
+        return False
+    return bool(instance.allocation.failures) and wall - ended.wall <= 2 * GRACE_S
 
 
 def _has_silent_host(overview: Overview) -> bool:

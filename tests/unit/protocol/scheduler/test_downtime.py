@@ -169,11 +169,23 @@ def test_an_outage_counts_from_the_silence_of_a_host_with_a_long_failover_time()
 
 
 def test_only_a_new_leader_shortens_the_grace_of_a_program_that_has_failed():
-    failed = view(free(slot="0", failures=1))
+    failed = view(free(slot="0", failures=1, ended=InstanceEnd(node="n", epoch=6, wall=NOON + 1)))
     assert first_error(failed)[0] == RETURN_GRACE_S
     downtime = Downtime()
     for now, overview in ((0.0, view(held())), (1.0, failed), (GRACE_S, failed)):
         assert downtime.escalated([], overview, now=now, wall=NOON + now) == []
+
+
+@pytest.mark.parametrize(
+    ("state", "ended_s", "is_move"),
+    [(None, 86_400, False), (held(Phase.STOPPING).state, 20, False), (None, 1, True)],
+    ids=["it failed yesterday", "it stops", "it was moved since"],
+)
+def test_an_earlier_failure_does_not_shorten_the_grace_of_a_move(state, ended_s, is_move):
+    """Seen: a drain just after a change of leader made the status DEGRADED after 3.5 s."""
+    ended = InstanceEnd(node="n", epoch=6, wall=NOON - ended_s, was_interrupted=is_move)
+    moving = InstanceView("wiki", "0", 7, Allocation(session="a", failures=1, ended=ended), state)
+    assert first_error(view(moving))[0] == GRACE_S
 
 
 def test_an_outage_may_have_lasted_while_there_was_no_quorum():
