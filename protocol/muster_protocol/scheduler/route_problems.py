@@ -49,6 +49,10 @@ def route_problems(
         condition = conditions.get(name, Down()) if kind == "route" else Down()
         began = wall if condition.is_up else wall - condition.for_s
         since = known[key].since if key in known else began
+        was_mild = key in known and known[key].severity is Severity.INFO
+        if name in conditions and kind == "route" and was_mild:
+            # The time for which the program was stopped does not count.
+            since = max(since, min(overview.programs[name].declared_wall, wall))
         text = problem.text
         if name and len(names := affected[key]) > 1:
             shown = ", ".join(names[:NAMES_SHOWN]) + (", …" if len(names) > NAMES_SHOWN else "")

@@ -145,6 +145,30 @@ def test_a_missing_backend_becomes_an_error_if_it_lasts(model):
     assert later["route:shop"].severity is Severity.ERROR
 
 
+def test_a_program_that_was_stopped_gets_the_grace_for_its_start(model):
+    """Seen: the time for which it was stopped counted, so its start was an error at once."""
+    known = {}
+
+    def severity_after(seconds):
+        model.run(seconds)
+        seen = overview(model)
+        seen.programs["ingress"] = declaration(
+            Settings(listen="::1"), address="", user="", volume="/v", acme_root=b"", on=()
+        )
+        found = route_problems(seen, dict(known), wall=model.node.clock.wall())
+        known.update({each.key: each for each in found})
+        return known["route:shop"].severity
+
+    put(model, "ingress", {"command": "serve"})
+    put(model, "shop", SHOP | {"command": "sick"})
+    ask(model, "programs.stop", name="shop")
+    assert [severity_after(5), severity_after(60)] == [Severity.INFO, Severity.INFO]
+    ask(model, "programs.start", name="shop")
+    assert [severity_after(1), severity_after(15)] == [Severity.INFO, Severity.ERROR]
+    put(model, "shop", SHOP | {"command": "sick again"})
+    assert severity_after(1) is Severity.ERROR
+
+
 @pytest.mark.parametrize(
     ("day", "error", "severities"),
     [
