@@ -241,7 +241,9 @@ EXPECTED: dict[str, dict[str, list[float]]] = {
         "a service is down until the status is DEGRADED": [
             protocol("scheduler.downtime:GRACE_S"), protocol("scheduler.downtime:PROBED_GRACE_S"),
             protocol("scheduler.downtime:BLOCKED_GRACE_S"),
-            daemon("health.monitor.component:READ_INTERVAL_S")],
+            daemon("health.monitor.component:READ_INTERVAL_S"),
+            leases.EXPIRY_TIMEOUT_S - failover.FAST_TIMEOUT_S,
+            protocol("scheduler.downtime:GRACE_S") - leases.EXPIRY_TIMEOUT_S],
         "rollout without a health check": [protocol("scheduler.rollout:MIN_HEALTHY_S"),
                                            protocol("scheduler.instances:STABLE_S")],
         "trial of a new version": [protocol("programs.rollouts:HEALTHY_TIMEOUT_S")],
