@@ -201,7 +201,7 @@ def _outages(overview: Overview, wall: float) -> Iterator[_Outage]:
     services = {
         name: condition
         for name, condition in program_conditions(overview, wall).items()
-        if not _is_being_installed(overview, name, instances[name])
+        if not is_being_installed(overview, name)
     }
     for name, whole in services.items():
         program = overview.programs[name]
@@ -254,14 +254,14 @@ def _just_lost(overview: Overview, wall: float) -> Iterator[tuple[tuple[str, str
             yield part, wall - ended.wall + EXPIRY_TIMEOUT_S
 
 
-def _is_being_installed(overview: Overview, name: str, instances: Sequence[InstanceView]) -> bool:
+def is_being_installed(overview: Overview, name: str) -> bool:
     """A first version may pull, build and load for minutes. Nobody has relied on it yet."""
     rollout = overview.rollouts.get(name)
     is_first = rollout is not None and rollout.state == "trial" and not rollout.good
     steps = (
         each.state.problem_reason if each.epoch and each.state else each.reason
-        for each in instances
-        if not each.allocation.ended
+        for each in overview.instances
+        if each.name == name and not each.allocation.ended
     )
     return is_first and any(code_of(step) in _INSTALLING for step in steps)
 

@@ -13,6 +13,7 @@ from muster_protocol.programs import ingress
 from muster_protocol.programs.conditions import Down, condition_of
 from muster_protocol.programs.ingress import NameReport
 from muster_protocol.programs.routes import is_wildcard
+from muster_protocol.scheduler.downtime import is_being_installed
 from muster_protocol.scheduler.overview import Overview, RouteView, program_conditions
 from muster_protocol.types import Severity
 from muster_protocol.units import rounded_duration
@@ -53,6 +54,8 @@ def route_problems(
         if name in conditions and kind == "route" and was_mild:
             # The time for which the program was stopped does not count.
             since = max(since, min(overview.programs[name].declared_wall, wall))
+        if kind == "route" and is_being_installed(overview, name):
+            since = wall
         text = problem.text
         if name and len(names := affected[key]) > 1:
             shown = ", ".join(names[:NAMES_SHOWN]) + (", …" if len(names) > NAMES_SHOWN else "")

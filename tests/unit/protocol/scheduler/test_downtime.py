@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from muster_protocol.health.problems import Problem
 from muster_protocol.limits import EXPIRY_TIMEOUT_S
 from muster_protocol.programs.exchange import InstanceState, MemberPhase, MemberState, Phase
-from muster_protocol.programs.ingress import IngressReport, NameReport
+from muster_protocol.programs.ingress import IngressReport, NameReport, Settings, declaration
 from muster_protocol.programs.reasons import Code, cause_of
 from muster_protocol.programs.records import (
     AgentCode,
@@ -38,6 +38,7 @@ from muster_protocol.scheduler.overview import (
     RolloutView,
     RouteView,
 )
+from muster_protocol.scheduler.route_problems import route_problems
 from muster_protocol.types import Severity
 
 NOON = 1_800_014_400.0
@@ -111,6 +112,23 @@ FIRST = {"wiki": RolloutView(1, "trial")}
 )
 def test_it_is_no_outage(overview):
     assert first_error(overview) is None
+
+
+def test_the_grace_of_a_route_begins_after_its_first_version_is_installed():
+    settings = Settings(listen="::1")
+    ingress = declaration(settings, address="", user="", volume="/v", acme_root=b"", on=())
+    serving = InstanceView("ingress", "0", 5, Allocation(session="a"))
+    known = {}
+
+    def severity(problem, after_s):
+        instance = held(Phase.STARTING, problem=problem, age_s=after_s)
+        overview = view(instance, serving, routes=(replace(ROUTE, nodes=()),), rollouts=FIRST)
+        overview.programs["ingress"] = ingress
+        known.update({x.key: x for x in route_problems(overview, dict(known), wall=NOON + after_s)})
+        return known["route:wiki"].severity
+
+    assert [severity("loading (3 s)", at) for at in (0, 60)] == [Severity.INFO, Severity.INFO]
+    assert [severity("refused", at) for at in (70, 80)] == [Severity.INFO, Severity.ERROR]
 
 
 @pytest.mark.parametrize("instance", [free(), held(Phase.STARTING, problem="refused")])
