@@ -48,7 +48,8 @@ class Writers:
 
     def move_back(self):
         for name in ENGINES:
-            self._cluster.run(f"muster move {name} --to {self._guest.name}")
+            explain = f"muster moves {name} >&2; muster data {name} >&2; exit 1"
+            self._cluster.run(f"muster move {name} --to {self._guest.name} || {{ {explain}; }}")
         self.judge(on_guest=True)
 
     def replicate(self):
