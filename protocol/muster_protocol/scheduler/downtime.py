@@ -90,6 +90,8 @@ class Downtime:
         may have lasted all that time. `reported`: the `programs_with_errors` of the last leader."""
         self._reported = reported
         self._since: dict[tuple[str, str], float] = {}
+        self._graces_s: dict[tuple[str, str], float] = {}
+        """The shortest one of each outage so far, so that a restart does not withdraw its error."""
         self._was_blind = was_blind
         self._is_new = True
         self._databases: dict[str, float] = {}
@@ -127,12 +129,15 @@ class Downtime:
             return now - max(outage.condition.for_s, min(unseen_s, declared_s), lost_s)
 
         self._since = {each[:2]: self._since.get(each[:2], began(each)) for each in outages}
+        self._graces_s = {
+            x[:2]: min(x.grace_s, self._graces_s.get(x[:2], GRACE_S)) for x in outages
+        }
         by_key = {(each.key, each.node): each for each in self._with_databases(problems, now)}
         self._reported = ()
         explained = set(_explained(problems, overview))
-        for name, part, condition, grace_s in outages:
+        for name, part, condition, _ in outages:
             down_s = now - self._since[name, part]
-            if down_s < grace_s or name in explained:
+            if down_s < self._graces_s[name, part] or name in explained:
                 continue
             explained.add(name)
             key = f"program:{name}"

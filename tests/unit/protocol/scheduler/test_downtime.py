@@ -97,6 +97,17 @@ def test_each_kind_of_outage_becomes_an_error(overview, after_s, reason):
     assert first_error(overview) == (after_s, reason)
 
 
+@pytest.mark.parametrize("restarts_at", [1, 10])
+def test_the_restart_after_a_failed_health_check_gets_no_longer_grace(restarts_at):
+    downtime = Downtime()
+
+    def has_error(now):
+        instance = held(problem="500") if now < restarts_at else held(Phase.STARTING)
+        return bool(downtime.escalated((), view(instance), now=now, wall=NOON + now))
+
+    assert [now for now in range(20) if not has_error(now)] == list(range(int(PROBED_GRACE_S)))
+
+
 FIRST = {"wiki": RolloutView(1, "trial")}
 
 
