@@ -91,7 +91,8 @@ def problems_of_programs(
         if program is not None and program.is_wanted:
             problems = by_subject.setdefault(instance.name, [])
             problems += _of_rollout(overview, instance)
-            problems += _of_failures(program, instance, wall)
+            if not _leaves_after_recovery(overview, program, instance):
+                problems += _of_failures(program, instance, wall)
             problems += _of_front(program, instance)
             problems += _of_runs(
                 program, instance, wall, instance.name in running, waiting_s=waiting_s(program)
@@ -223,6 +224,14 @@ def _of_front(program: Program, instance: InstanceView) -> Iterator[Problem]:
         yield _problem(instance, Severity.ERROR, text, "muster explain", ended.wall)
 
 
+def _leaves_after_recovery(overview: Overview, program: Program, instance: InstanceView) -> bool:
+    """Whether a service that has worked since its last failure is being stopped on purpose."""
+    state = instance.state
+    if state is None or program.task.once or instance.epoch not in overview.leaving:
+        return False
+    return instance.allocation.failures < FAILURES or state.age_s >= STABLE_S
+
+
 def _of_failures(program: Program, instance: InstanceView, wall: float) -> Iterator[Problem]:
     name = instance.name
     allocation = instance.allocation
@@ -246,6 +255,7 @@ def _of_failures(program: Program, instance: InstanceView, wall: float) -> Itera
         program.task.health
         and allocation.failures
         and allocation.ended
+        and not allocation.ended.was_interrupted
         and not _works(program, instance)
     ):
         # Its third failure may take minutes, and the first that lasts should be reported.

@@ -125,6 +125,18 @@ def test_a_keyed_class_fails_in_a_part_only() -> None:
 SICK: Final = "its health check failed 3 times: exit code 1"
 
 
+@pytest.mark.parametrize("failures", [1, 3, FAILURES_MAX])
+def test_the_move_of_a_service_that_has_recovered_is_no_problem(failures: int) -> None:
+    """The count of failures stays until the end of the run that works."""
+    checked = replace(SERVICE, task=Task(command=("wiki",), health=Health(command=("false",))))
+    instance = runs(failures=failures, ended=replace(FAILED, why=SICK), age_s=HOUR_S)
+    stopping = replace(instance, state=replace(instance.state, phase=Phase.STOPPING))
+    overview = Overview(True, programs={"wiki": checked}, instances=(stopping,))
+    assert problems_of_programs(overview, wall=NOON), "it has failed again"
+    assert problems_of_programs(replace(overview, leaving=(7,)), wall=NOON) == []
+    assert reported(checked, waits(failures=1, ended=replace(FAILED, was_interrupted=True))) == []
+
+
 def test_a_service_is_a_problem_if_its_health_check_fails_after_a_restart() -> None:
     """Its restarts are minutes apart, and each of them was as good as the first."""
     checked = replace(SERVICE, task=Task(command=("wiki",), health=Health(command=("false",))))
