@@ -257,6 +257,7 @@ class ClusterTraffic:
                 Severity.ERROR if failure.is_down else Severity.WARNING,
                 text,
                 f"if a release began it, roll {program} back; to find the errors: "
+                f"muster logs {program}, or with an access log: "
                 f"muster requests {program} --status 5xx",
                 known[key].since if key in known else wall - failure.span_s,
             )
