@@ -225,7 +225,7 @@ def _of_front(program: Program, instance: InstanceView) -> Iterator[Problem]:
 
 
 def _leaves_after_recovery(overview: Overview, program: Program, instance: InstanceView) -> bool:
-    """Whether a service that has worked since its last failure is being stopped on purpose."""
+    """Whether a service is being stopped on purpose, and is not in a crash loop."""
     state = instance.state
     if state is None or program.task.once or instance.epoch not in overview.leaving:
         return False
